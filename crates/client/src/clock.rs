@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
 use swarmmq_protocol::time::{Instant, WallTime};
 
 /// Start of the sessions' clock. Above zero, so that instants before the start exist.
@@ -9,6 +10,8 @@ const START: Instant = Instant::from_millis(1000);
 /// Stands for "never". Longer durations, which a clock may not be able to represent, are cut to
 /// this.
 const FAR: Duration = Duration::from_hours(30 * 365 * 24);
+/// A smaller difference between two clocks is no sleep of the machine.
+const SLEEP_MIN: Duration = Duration::from_millis(10);
 
 /// `duration` from now, at most thirty years.
 pub(crate) fn after(duration: Duration) -> tokio::time::Instant {
@@ -63,6 +66,39 @@ impl Clock {
     }
 }
 
+/// Measures for how long the machine is suspended. The runtime's clock does not count that time.
+pub(crate) struct SleepMeter {
+    started: std::time::Instant,
+    started_with_sleep: Duration,
+    counted: Duration,
+}
+
+impl SleepMeter {
+    pub(crate) fn start() -> Self {
+        let started = std::time::Instant::now();
+        Self { started, started_with_sleep: time_with_sleep(), counted: Duration::ZERO }
+    }
+
+    /// The time since the last result. `None`: the machine has not slept.
+    pub(crate) fn take(&mut self) -> Option<Duration> {
+        // In this order, a pause of the thread between the two readings is never taken for sleep.
+        let with_sleep = time_with_sleep().saturating_sub(self.started_with_sleep);
+        let slept = with_sleep.saturating_sub(self.started.elapsed() + self.counted);
+        (slept >= SLEEP_MIN).then(|| {
+            self.counted += slept;
+            slept
+        })
+    }
+}
+
+fn time_with_sleep() -> Duration {
+    #[cfg(target_os = "linux")]
+    const CLOCK: ClockId = ClockId::Boottime;
+    #[cfg(not(target_os = "linux"))]
+    const CLOCK: ClockId = ClockId::Monotonic;
+    clock_gettime(CLOCK).try_into().expect("the clock begins at 0")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,6 +118,16 @@ mod tests {
         assert!([wall(), clock.wall(), wall()].is_sorted(), "before any node reported its clock");
         clock.welcomed(WallTime(5_000));
         assert!((5_000..65_000).contains(&clock.wall().0), "{:?}", clock.wall());
+    }
+
+    #[test]
+    fn time_that_only_the_clock_with_sleep_has_counted_is_reported_once() {
+        let mut meter = SleepMeter::start();
+        assert_eq!(meter.take(), None);
+        meter.started_with_sleep -= Duration::from_secs(5);
+        assert!(meter.take().is_some_and(|slept| slept <= Duration::from_secs(5)));
+        meter.take();
+        assert!(meter.counted <= Duration::from_secs(5));
     }
 
     #[test]

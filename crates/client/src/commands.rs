@@ -9,11 +9,15 @@ use swarmmq_protocol::{
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, Keys, OpenError};
-use swarmmq_session::consumer::MergedHandout as Handout;
+use swarmmq_session::{
+    consumer::{LeaseTimes, MergedHandout as Handout},
+    worker::JobId,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     Error, KeyringState, Lease, Leased, Message, ProducerOptions, Receipt, Seen, SubscribeOptions,
+    clock::Clock,
     handover::{Consecutive, Replies},
     outbox::TakenCounter,
 };
@@ -61,17 +65,16 @@ pub(crate) enum Command {
         number: u64,
         slots: u32,
     },
-    /// The program wants to follow the lease of a message of this consumer.
-    WatchLease {
+    /// The program begins a message of this consumer, and follows its lease.
+    FollowLease {
         number: u64,
         handout: Handout,
-        reply: oneshot::Sender<Lease>,
+        follower: Follower,
     },
-    /// The program asks whether the job of a message may start now. If not, the reply is dropped.
-    StartJob {
+    /// A worker asks whether the job of a message that it follows may start now.
+    RequestStart {
         number: u64,
         handout: Handout,
-        reply: oneshot::Sender<()>,
     },
     CloseConsumer {
         number: u64,
@@ -88,6 +91,39 @@ pub(crate) enum Command {
     Close {
         done: oneshot::Sender<()>,
     },
+}
+
+/// Who follows a lease. The driver drops it when the lease has ended.
+pub(crate) enum Follower {
+    Program(oneshot::Sender<Lease>),
+    Job(JobChannel),
+}
+
+/// Leads to the worker of one job.
+pub(crate) struct JobChannel {
+    pub(crate) job: JobId,
+    pub(crate) news: mpsc::UnboundedSender<(JobId, JobNews)>,
+}
+
+/// What the driver has learned about a job.
+pub(crate) enum JobNews {
+    /// `None`: it has ended.
+    Lease(Option<LeaseTimes>),
+    /// Whether its start is granted.
+    Start(bool),
+}
+
+impl JobChannel {
+    /// Returns whether the worker still exists.
+    pub(crate) fn send(&self, news: JobNews) -> bool {
+        self.news.send((self.job, news)).is_ok()
+    }
+}
+
+impl Drop for JobChannel {
+    fn drop(&mut self) {
+        self.send(JobNews::Lease(None));
+    }
 }
 
 /// Producer id and epoch of a named producer.
@@ -127,7 +163,8 @@ pub(crate) struct Subscription {
     pub(crate) taken_counter: Arc<TakenCounter>,
     /// Receives the reason if the cluster ends the subscription, before the outbox closes.
     pub(crate) end: oneshot::Sender<Error>,
-    pub(crate) joined: oneshot::Sender<Result<(), Error>>,
+    /// Receives the clock of the driver, on which it reports leases.
+    pub(crate) joined: oneshot::Sender<Result<Clock, Error>>,
 }
 
 /// What the driver passes to a consumer.

@@ -14,7 +14,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameError, FrameHeader, FrameReader, Leaders, Ping},
     generation::Generation,
-    handshake::{ClientHandshake, ClientReady, HandshakeError, Purpose, TaskId},
+    handshake::{ClientHandshake, ClientReady, Endpoint, HandshakeError, Purpose, TaskId},
 };
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Trust};
 use swarmmq_session::{
@@ -329,8 +329,13 @@ impl Connection {
         }
         let binding = self.stream.binding().expect("the handshake of TLS is complete");
         let (credential, nonce) = (access.keyring.credential(), access.task.nonce(crate::random()));
+        let endpoint = Some(match self.stream.socket() {
+            Socket::Tcp(socket) => Endpoint::of(socket.local_addr()?),
+            Socket::Memory(_) => Endpoint::default(),
+        });
+        let (purpose, out) = (access.purpose, &mut self.out);
         let mut handshake =
-            ClientHandshake::begin(credential, access.purpose, binding, nonce, &mut self.out);
+            ClientHandshake::begin(credential, purpose, binding, nonce, endpoint, out);
         handshake.carry(&access.generations);
         loop {
             while self.has_output() {
@@ -360,6 +365,17 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Sends what is left, and keeps the socket open until the node closes it, or `until` then.
+    pub(crate) async fn linger(mut self, until: Instant) {
+        let draining = async {
+            while self.ready().await.is_ok() && self.write().is_ok() && self.read().unwrap_or(false)
+            {
+                self.reader.buffer().clear();
+            }
+        };
+        let _is_over = timeout_at(until, draining).await.is_err();
     }
 
     /// Waits until the socket is readable, or writable if there is output.

@@ -22,7 +22,7 @@ use tokio::{
 use crate::SwarmMq;
 use crate::{
     Error, Received, SubscribeOptions, Unopened,
-    clock::after,
+    clock::{Clock, after},
     commands::{Command, Handed, OUTBOX_MESSAGES, Settlement, Subscription},
     outbox::TakenCounter,
     parse_group,
@@ -76,6 +76,8 @@ pub struct Consumer {
     group: GroupName,
     commands: mpsc::UnboundedSender<Command>,
     number: u64,
+    /// That of the driver, once it has joined.
+    pub(crate) clock: Clock,
     /// Bounded by [`OUTBOX_MESSAGES`]. Further deliveries wait in the session, bounded by the
     /// credit.
     inbox: mpsc::UnboundedReceiver<Vec<Handed>>,
@@ -131,8 +133,9 @@ impl Consumer {
         commands.send(Command::OpenConsumer(Box::new(subscription))).map_err(|_| Error::Closed)?;
         // The consumer exists before the wait. If this future is dropped, the consumer is dropped
         // too and leaves the group.
-        let consumer = Self {
+        let mut consumer = Self {
             group,
+            clock: Clock::start(),
             settlements: Settlements::new(commands.clone(), number),
             arrived: Arrived(Vec::new().into_iter()),
             commands,
@@ -146,7 +149,8 @@ impl Consumer {
             retries_dropped,
             watching: JoinSet::new(),
         };
-        joined.await.unwrap_or(Err(Error::Closed)).map(|()| consumer)
+        consumer.clock = joined.await.unwrap_or(Err(Error::Closed))?;
+        Ok(consumer)
     }
 
     /// Runs what `watcher` makes of the number of this consumer, until the consumer is dropped.
@@ -183,10 +187,11 @@ impl Consumer {
         self.arrived.0.next().map(|handed| self.take(handed))
     }
 
-    /// For a worker loop of your own: from now on, fetches one message for each of `slots` that
-    /// has no unsettled message, and isolates suspects. Call it with 0 to stop fetching.
+    /// For a framework with a worker of its own: from now on, fetches one message for each of
+    /// `slots` that has no unsettled message, and isolates suspects. With 0 it fetches no more.
     ///
-    /// [`Consumer::run`] does this by itself.
+    /// A message is then begun only with [`Received::lease`]. Until then it counts no failed
+    /// attempt if the process dies. [`Consumer::run`] and [`Consumer::jobs`] do all this.
     pub fn set_job_slots(&self, slots: u32) {
         // If the driver has ended, no more messages come.
         let _gone = self.commands.send(Command::JobSlots { number: self.number, slots }).is_err();

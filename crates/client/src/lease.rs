@@ -1,22 +1,13 @@
 //! Follows the lease of a received message, so that a program can stop work that is no longer its
-//! own, and suspend work that may not be.
-//!
-//! Source: the jeopardy of a session in "The Chubby lock service", Burrows, OSDI 2006.
+//! own.
 
 use std::{
     future::{pending, poll_fn},
     pin::pin,
     task::Poll,
-    time::Duration,
 };
 
 use tokio::{sync::watch, time::Instant};
-
-/// A worker cancels a job when its lease has no more than its duration divided by this left. The
-/// client requests an extension twice a second.
-const MARGIN_SHARE: u32 = 10;
-/// Upper limit of that margin.
-const MARGIN_MAX: Duration = Duration::from_secs(2);
 
 /// The lease of one message, from [`Received::lease`](crate::Received::lease).
 ///
@@ -28,8 +19,8 @@ const MARGIN_MAX: Duration = Duration::from_secs(2);
 /// # async fn long_work() {}
 /// let mut lease = received.lease().await;
 /// tokio::select! {
-///     () = lease.clone().while_certain(long_work()) => received.ack().await?,
-///     () = lease.lost() => received.release().await?,
+///     () = long_work() => received.ack().await?,
+///     () = lease.ending() => received.release().await?,
 /// }
 /// # Ok(()) });
 /// ```
@@ -60,13 +51,13 @@ impl Lease {
     /// clock. `None`: it has ended, or the message is settled.
     ///
     /// The cluster may end it sooner: at `consumer.lease_max`, when the group is removed or moved,
-    /// when it rejects this client, or after the connection has closed.
+    /// or when it rejects this client.
     pub fn end(&self) -> Option<Instant> {
         Some(self.times()?.end)
     }
 
-    /// Until when no closed connection can give the message to another consumer: 1.8 s from the
-    /// cluster's latest confirmation, which the client requests twice a second. `None`: that time
+    /// Until when work on the message may run: a tenth of the lease before its end, and at most
+    /// 2 s. With a node of release 0.2, at most 1.8 s after the latest extension. `None`: that time
     /// is over, or the lease has ended.
     pub fn certain_until(&self) -> Option<Instant> {
         Some(self.times()?.certain_until).filter(|until| *until > Instant::now())
@@ -78,23 +69,12 @@ impl Lease {
         let _has_ended = self.times.changed().await.is_err();
     }
 
-    /// Waits until the lease is certain, and returns [`Lease::certain_until`]. Never returns once
-    /// it has ended, so wait for [`Lease::ending`] too. Cancel safe.
-    pub async fn certain(&mut self) -> Instant {
-        loop {
-            match (self.certain_until(), self.end()) {
-                (Some(until), _) => return until,
-                (None, Some(_)) => self.changed().await,
-                (None, None) => pending().await,
-            }
-        }
-    }
-
-    /// Polls `work` only while the lease is [certain](Lease::certain), so that it does not run
-    /// beside the next consumer of the message. Tasks and threads that it has started continue.
+    /// Polls `work` only while the lease is [certain](Lease::certain_until), so that it does not
+    /// run beside the next consumer of the message. It never returns once the lease has ended, so
+    /// wait for [`Lease::lost`] too. Tasks and threads that `work` has started continue.
     pub async fn while_certain<F: Future>(mut self, work: F) -> F::Output {
         let mut work = pin!(work);
-        loop {
+        while self.end().is_some() {
             let step = poll_fn(|context| match self.certain_until() {
                 Some(_) => work.as_mut().poll(context).map(Some),
                 None => Poll::Ready(None),
@@ -102,18 +82,9 @@ impl Lease {
             if let Some(output) = step.await {
                 return output;
             }
-            self.certain().await;
+            self.changed().await;
         }
-    }
-
-    /// Waits until the lease has been [certain](Lease::certain) for `duration` in all. It is the
-    /// timeout for work that is suspended otherwise.
-    pub async fn certain_for(mut self, mut duration: Duration) {
-        while !duration.is_zero() {
-            let part = duration.min(self.certain().await.saturating_duration_since(Instant::now()));
-            tokio::time::sleep(part).await;
-            duration -= part;
-        }
+        pending().await
     }
 
     /// Waits until the lease has ended, or has run out without a confirmed extension. The second
@@ -127,15 +98,11 @@ impl Lease {
         }
     }
 
-    /// Like [`Lease::lost`], but returns shortly before the lease runs out. The cluster began to
-    /// count earlier than this client, by the time that its response took.
-    ///
-    /// The margin is a tenth of the time that is left at this call, and at most 2 s. Cancel safe.
+    /// Like [`Lease::lost`], but returns as soon as the lease is not
+    /// [certain](Lease::certain_until), which leaves time to stop the work. Cancel safe.
     pub async fn ending(&mut self) {
-        let Some(end) = self.end() else { return };
-        let margin = (end.saturating_duration_since(Instant::now()) / MARGIN_SHARE).min(MARGIN_MAX);
-        while let Some(end) = self.end()
-            && tokio::time::timeout_at(end - margin, self.changed()).await.is_ok()
-        {}
+        while let Some(until) = self.certain_until() {
+            let _ran_out = tokio::time::timeout_at(until, self.changed()).await.is_err();
+        }
     }
 }

@@ -76,6 +76,7 @@ mod error;
 mod events;
 mod handover;
 mod hidden;
+mod jobs;
 #[cfg(feature = "json")]
 mod json;
 mod keyring_state;
@@ -131,6 +132,7 @@ pub use swarmmq_protocol::{
 pub use swarmmq_seal::{
     ClientKeyring, KeyLimits, KeyringError, Keys, LoadError, OpenError, Origin, SealError, Trust,
 };
+pub use swarmmq_session::worker::{CancelCause, JobId, Settlement, WorkerConfig};
 pub use swarmmq_tls::TlsError;
 
 #[cfg(feature = "schedule")]
@@ -144,6 +146,7 @@ pub use self::{
     dead_letters::{DeadLetter, DeadLetters, Moving},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},
+    jobs::{JobEvent, Jobs},
     keyring_state::KeyringState,
     lease::Lease,
     message::{Leased, Message, Receipt, Seen},

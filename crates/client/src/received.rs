@@ -6,7 +6,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll},
     time::Duration,
@@ -20,30 +20,21 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 use swarmmq_session::consumer::MergedHandout as Handout;
-use tokio::{
-    sync::{
-        mpsc::{self, error::SendError as NotSent},
-        oneshot,
-    },
-    time::{Instant, sleep},
+use tokio::sync::{
+    mpsc::{self, error::SendError as NotSent},
+    oneshot,
 };
 
 #[cfg(doc)]
 use crate::SubscribeOptions;
 use crate::{
     Error, Lease, Seen, SettleError,
-    commands::{Command, Settlement},
+    commands::{Command, Follower, Settlement},
     handover::{Appender, Outcome},
     hidden::{Hidden, HiddenHeaders},
     message::header,
     spans,
 };
-
-/// Time after which a job whose start is refused gives its message back.
-const START_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A grant is good for so many pauses between two requests: a tenth of the period of the rate, and
-/// 0.1 to 1 s.
-const GRANT_PAUSES: u32 = 10;
 
 /// A message with its lease. Settle it once: with [`ack`](Received::ack),
 /// [`retry_in`](Received::retry_in), [`dead_letter`](Received::dead_letter) or
@@ -218,59 +209,28 @@ impl Received {
     }
 
     /// Starts to follow the lease, for work that must stop when it is lost: see [`Lease::lost`].
+    /// With [job slots](crate::Consumer::set_job_slots) this also begins the message, and returns
+    /// when that report has left.
     ///
     /// Needs no connection. Cost, until the lease ends: one comparison for each step of the client,
     /// and two requests a second for all such leases of an address.
     pub async fn lease(&self) -> Lease {
         let (reply, lease) = oneshot::channel();
-        let Settler { settlements, handout, .. } = &self.settler;
-        let Settlements { commands, consumer, .. } = &**settlements;
-        let watch = Command::WatchLease { number: *consumer, handout: *handout, reply };
+        self.follow_lease(Follower::Program(reply));
         // The reply is dropped if the client, the consumer or the lease has ended.
-        let _gone = commands.send(watch).is_err();
         lease.await.unwrap_or_else(|_| Lease::ended())
     }
 
-    /// Waits until the rate of the group lets the job of this message start, which must follow at
-    /// once. Without a rate it returns at once. [`Consumer::run`](crate::Consumer::run) calls it.
-    ///
-    /// False: the cluster has refused for a second, or the lease has ended. Then
-    /// [`release`](Received::release) the message. It waits during an outage. Cancel safe. Cost: a
-    /// round trip to the leader, and one every 10 to 100 ms while that refuses.
-    ///
-    /// ```
-    /// # swarmmq_testing::doctest(async |client| {
-    /// # client.producer(Default::default()).send(swarmmq_client::Message::new("jobs", "")).await?;
-    /// # let mut consumer = client.subscribe("jobs", Default::default()).await?;
-    /// # let received = consumer.next().await.unwrap()?;
-    /// # async fn call_the_bank() {}
-    /// if received.start().await {
-    ///     call_the_bank().await;
-    ///     received.ack().await?;
-    /// } else {
-    ///     received.release().await?;
-    /// }
-    /// # Ok(()) });
-    /// ```
-    #[must_use = "a job must not start after false"]
-    pub async fn start(&self) -> bool {
-        let Settler { ref settlements, handout, start_within, .. } = self.settler;
-        if start_within.is_zero() {
-            return true;
-        }
-        let until = Instant::now() + START_WAIT_MAX;
-        // The caller asks, and not the driver: grants would pile up while the program is stalled.
-        loop {
-            let (requested_at, (reply, granted)) = (Instant::now(), oneshot::channel());
-            let request = Command::StartJob { number: settlements.consumer, handout, reply };
-            let is_granted = settlements.commands.send(request).is_ok() && granted.await.is_ok();
-            if is_granted && settlements.is_prompt(requested_at.elapsed(), start_within) {
-                return true;
-            } else if Instant::now() >= until {
-                return false;
-            }
-            sleep(start_within).await;
-        }
+    pub(crate) fn follow_lease(&self, follower: Follower) {
+        let Settler { settlements, handout, .. } = &self.settler;
+        let number = settlements.consumer;
+        settlements.send(Command::FollowLease { number, handout: *handout, follower });
+    }
+
+    /// Asks whether the rate lets its job start. The follower of its lease gets the response.
+    pub(crate) fn request_start(&self) {
+        let Settler { settlements, handout, .. } = &self.settler;
+        settlements.send(Command::RequestStart { number: settlements.consumer, handout: *handout });
     }
 
     /// Acknowledges the message. Returns when the settlement is committed.
@@ -313,26 +273,16 @@ pub(crate) struct Settlements {
     consumer: u64,
     /// The latest batch. The driver may have taken it.
     open: Mutex<Option<Appender<Settlement, ()>>>,
-    /// Factor on the time for which the grant of a start is good.
-    slowness: AtomicU32,
 }
 
 impl Settlements {
     pub(crate) fn new(commands: mpsc::UnboundedSender<Command>, consumer: u64) -> Arc<Self> {
-        Arc::new(Self { commands, consumer, open: Mutex::new(None), slowness: AtomicU32::new(1) })
+        Arc::new(Self { commands, consumer, open: Mutex::new(None) })
     }
 
-    /// Whether a grant that has taken `age` is still good. The limit follows a consumer that is
-    /// always slow or far away, which would otherwise never start a job.
-    fn is_prompt(&self, age: Duration, start_within: Duration) -> bool {
-        let slowness = self.slowness.load(Relaxed);
-        let limit = start_within.saturating_mul(GRANT_PAUSES).saturating_mul(slowness);
-        if age > limit {
-            self.slowness.store(slowness.saturating_mul(2), Relaxed);
-        } else if age < limit / 4 {
-            self.slowness.store(slowness.div_ceil(2), Relaxed);
-        }
-        age <= limit
+    fn send(&self, command: Command) {
+        // A driver that has ended has dropped all followers, and so ended their leases.
+        let _gone = self.commands.send(command).is_err();
     }
 
     /// Adds the settlement of one message to the open batch, or begins the next one.

@@ -1,32 +1,29 @@
-//! The worker loop: runs a handler for each message, and settles the message by how it ended.
-//!
-//! Invariant: a message is acknowledged only if its handler returned `Ok`. A handler that is
-//! cancelled has been dropped before its message is settled.
+//! The worker for Rust: runs the handler of each job in a task, and cancels it by dropping that.
+//! When a job starts and ends, `jobs` says.
 
 use std::{
+    collections::HashMap,
     fmt,
-    future::{pending, poll_fn},
+    future::pending,
     io,
-    panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
     sync::Arc,
-    task::Poll,
     time::Duration,
 };
 
 use bytes::Bytes;
-use swarmmq_protocol::{frame::SettleAction, id::MessageId, time::WallTime};
+use swarmmq_protocol::{id::MessageId, time::WallTime};
+use swarmmq_session::worker::{CancelCause, JobId, Settlement, WorkerConfig};
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::watch,
-    task::{JoinError, JoinSet},
-    time::sleep,
+    task::{self, AbortHandle, JoinSet},
 };
 use tracing::Instrument;
 
 use crate::{
-    Consumer, DeliveryOptions, Error, PendingAck, Received,
+    Consumer, DeliveryOptions, Error, Received,
     hidden::{Hidden, HiddenHeaders},
+    jobs::JobEvent,
     message::header,
 };
 
@@ -121,8 +118,7 @@ impl fmt::Debug for Job {
 /// ```
 #[derive(Debug)]
 pub struct JobError {
-    action: SettleAction,
-    reason: String,
+    settlement: Settlement,
     /// Text of the converted error. It stays in this process.
     detail: Option<String>,
 }
@@ -131,17 +127,17 @@ impl JobError {
     /// A failed attempt. The message comes again after 1 s, doubling to 60 s. After the last
     /// attempt it becomes a dead letter.
     pub fn retry(reason: impl Into<String>) -> Self {
-        Self { action: SettleAction::Nack { delay: None }, reason: reason.into(), detail: None }
+        Self { settlement: Settlement::retry(None, reason), detail: None }
     }
 
     /// Like [`JobError::retry`], but the message comes again after `delay`.
     pub fn retry_in(delay: Duration, reason: impl Into<String>) -> Self {
-        Self { action: SettleAction::Nack { delay: Some(delay) }, ..Self::retry(reason) }
+        Self { settlement: Settlement::retry(Some(delay), reason), detail: None }
     }
 
     /// Retrying would not help. The message moves to `ADDRESS.dlq` now.
     pub fn dead_letter(reason: impl Into<String>) -> Self {
-        Self { action: SettleAction::DeadLetter, ..Self::retry(reason) }
+        Self { settlement: Settlement::dead_letter(reason), detail: None }
     }
 }
 
@@ -165,9 +161,8 @@ impl Consumer {
     /// | is cancelled because the worker stops | goes back without a failed attempt |
     /// | crashes the process | is retried alone, as are those that ran beside it |
     ///
-    /// * A handler is not polled while its lease is not [certain](crate::Lease::certain_until), as
-    ///   in an outage. Tasks that it has spawned continue meanwhile.
-    /// * In a group with a rate, a handler is called when that [allows it](Received::start).
+    /// * A handler runs on during an outage, until shortly before its lease can have ended.
+    /// * In a group with a rate, a handler is called when that allows it.
     /// * To cancel a handler, the worker drops its future. Keep tasks that it spawns in a
     ///   [`JoinSet`], so that they are cancelled with it. Blocking code cannot be cancelled.
     /// * A message that cannot be decrypted is logged, and settled as
@@ -205,13 +200,13 @@ impl Consumer {
         F: Future<Output = Result<(), JobError>> + Send + 'static,
     {
         assert!(concurrency > 0, "a worker needs a concurrency of at least 1");
-        Worker {
-            consumer: self,
-            concurrency,
-            handler: Arc::new(move |job| Box::pin(handler(job))),
+        let config = WorkerConfig {
+            slots: concurrency.try_into().unwrap_or(u32::MAX),
             grace: Duration::from_secs(10),
             job_timeout: None,
-        }
+            cleanup: None,
+        };
+        Worker { consumer: self, handler: Arc::new(move |job| Box::pin(handler(job))), config }
     }
 }
 
@@ -237,23 +232,20 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[must_use = "a worker does nothing until it is awaited"]
 pub struct Worker {
     consumer: Consumer,
-    concurrency: usize,
     handler: Handler,
-    grace: Duration,
-    job_timeout: Option<Duration>,
+    config: WorkerConfig,
 }
 
 impl Worker {
     /// Sets the time in which running jobs may finish after the stop. Default 10 s.
     pub fn grace(self, grace: Duration) -> Self {
-        Self { grace, ..self }
+        Self { config: WorkerConfig { grace, ..self.config }, ..self }
     }
 
     /// Cancels a job that runs for longer than `timeout`, which counts as a failed attempt. Without
-    /// it a job may run for as long as its lease can be extended, by default 12 hours. Time for
-    /// which the job is suspended does not count.
+    /// it a job may run for as long as its lease can be extended, by default 12 hours.
     pub fn job_timeout(self, timeout: Duration) -> Self {
-        Self { job_timeout: Some(timeout), ..self }
+        Self { config: WorkerConfig { job_timeout: Some(timeout), ..self.config }, ..self }
     }
 
     /// Runs jobs until `stop` completes, then stops gracefully.
@@ -268,18 +260,30 @@ impl Worker {
     /// * [`Error::Closed`]: the client was closed.
     /// * Dropping the future cancels all jobs without a grace time. No failed attempt counts.
     pub async fn until(self, stop: impl Future) -> Result<(), Error> {
-        let Self { consumer, concurrency, handler, grace, job_timeout } = self;
-        let mut jobs = Jobs {
-            consumer,
-            handler,
-            job_timeout,
-            phase: watch::Sender::new(Phase::Working),
-            running: JoinSet::new(),
-            settling: JoinSet::new(),
-        };
-        let worked = jobs.work(concurrency, stop).await;
-        let finished = jobs.finish(grace).await;
-        worked.and(finished)
+        let mut tasks = Tasks::new(self.handler);
+        let mut jobs = self.consumer.jobs(self.config);
+        let mut stop = pin!(stop);
+        let mut has_stopped = false;
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut stop, if !has_stopped => {
+                    has_stopped = true;
+                    jobs.stop();
+                }
+                Some((job, result)) = tasks.next_ended() => jobs.finish(job, result),
+                event = jobs.next() => match event {
+                    JobEvent::Start { job, message, .. } => tasks.start(job, &message),
+                    JobEvent::Cancel(job, cause) => tasks.cancel(job, cause),
+                    JobEvent::Settled { id, result: Err(error), .. } => {
+                        tracing::warn!(%id, %error, "settlement not confirmed; the job may run again");
+                    }
+                    JobEvent::Skipped(error) => tracing::warn!(%error, "message skipped"),
+                    JobEvent::Ended(result) => return result,
+                    JobEvent::Settled { .. } | JobEvent::Deadline(..) | JobEvent::Abandon(_) => {}
+                },
+            }
+        }
     }
 }
 
@@ -295,11 +299,7 @@ impl IntoFuture for Worker {
 
 impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Worker")
-            .field("concurrency", &self.concurrency)
-            .field("grace", &self.grace)
-            .field("job_timeout", &self.job_timeout)
-            .finish_non_exhaustive()
+        f.debug_struct("Worker").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
@@ -325,160 +325,59 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     })
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Working,
-    /// No job starts.
-    Finishing,
-    /// The grace time is over.
-    Cancelling,
+/// The task of one job.
+struct Task {
+    job: JobId,
+    id: MessageId,
+    handle: AbortHandle,
 }
 
-/// The jobs of a worker, each from its start until its message is settled.
-struct Jobs {
-    /// The first field, so that it is dropped first and releases the messages. Otherwise the
-    /// aborted jobs would drop them, which counts as a failed attempt.
-    consumer: Consumer,
+/// The handlers that run.
+struct Tasks {
     handler: Handler,
-    job_timeout: Option<Duration>,
-    phase: watch::Sender<Phase>,
-    running: JoinSet<(MessageId, PendingAck)>,
-    /// Bounded by the credit of the consumer.
-    settling: JoinSet<(MessageId, Result<(), Error>)>,
+    running: JoinSet<Settlement>,
+    all: HashMap<task::Id, Task>,
 }
 
-impl Jobs {
-    /// Starts a job for each message until there is a reason to stop.
-    async fn work(&mut self, concurrency: usize, stop: impl Future) -> Result<(), Error> {
-        let mut stop = pin!(stop);
-        self.consumer.set_job_slots(concurrency.try_into().unwrap_or(u32::MAX));
-        loop {
-            tokio::select! {
-                biased;
-                _ = &mut stop => return Ok(()),
-                Some(ended) = self.running.join_next() => self.on_ended(ended),
-                Some(settled) = self.settling.join_next() => on_settled(settled)?,
-                next = self.consumer.next(), if self.running.len() < concurrency => {
-                    match next.unwrap_or(Err(Error::Closed)) {
-                        Ok(received) => {
-                            let (handler, phase) = (self.handler.clone(), self.phase.subscribe());
-                            let span = received.span().clone();
-                            let job = run_job(received, handler, self.job_timeout, phase);
-                            self.running.spawn(job.instrument(span));
-                        }
-                        Err(error @ Error::Open { .. }) => tracing::warn!(%error, "message skipped"),
-                        Err(error) => return Err(error),
-                    }
-                }
-            }
+impl Tasks {
+    fn new(handler: Handler) -> Self {
+        Self { handler, running: JoinSet::new(), all: HashMap::new() }
+    }
+
+    fn start(&mut self, job: JobId, message: &Received) {
+        let Received { id, attempt, .. } = *message;
+        let (handler, argument) = (Arc::clone(&self.handler), Job::of(message));
+        let work = async move {
+            let Err(JobError { settlement, detail }) = handler(argument).await else {
+                return Settlement::ACK;
+            };
+            tracing::warn!(%id, attempt, reason = settlement.reason, error = detail, "job failed");
+            settlement
+        };
+        let handle = self.running.spawn(work.instrument(message.span().clone()));
+        self.all.insert(handle.id(), Task { job, id, handle });
+    }
+
+    fn cancel(&mut self, job: JobId, cause: CancelCause) {
+        let Some(Task { id, handle, .. }) = self.all.values().find(|task| task.job == job) else {
+            return;
+        };
+        handle.abort();
+        match cause {
+            CancelCause::LeaseLost => tracing::warn!(%id, "job cancelled: its lease is lost"),
+            CancelCause::Timeout(time) => tracing::warn!(%id, ?time, "job failed: it timed out"),
+            CancelCause::Stop => {}
         }
     }
 
-    /// Waits for the running jobs and their settlements, and closes the consumer.
-    async fn finish(mut self, grace: Duration) -> Result<(), Error> {
-        self.consumer.set_job_slots(0);
-        self.phase.send_replace(Phase::Finishing);
-        let mut grace = pin!(sleep(grace));
-        while !self.running.is_empty() {
-            tokio::select! {
-                biased;
-                Some(ended) = self.running.join_next() => self.on_ended(ended),
-                () = &mut grace, if *self.phase.borrow() == Phase::Finishing => {
-                    self.phase.send_replace(Phase::Cancelling);
-                }
-                // It was requested before the stop. Another worker can start it now.
-                Some(next) = self.consumer.next() => match next {
-                    Ok(late) => self.on_ended(Ok((late.id, late.settle(SettleAction::Release, "")))),
-                    Err(error) => tracing::warn!(%error, "receiving failed during the stop"),
-                },
-            }
-        }
-        // Closing bounds the wait for the settlements.
-        self.consumer.close().await;
-        let mut result = Ok(());
-        while let Some(settled) = self.settling.join_next().await {
-            result = result.and(on_settled(settled));
-        }
-        result
+    /// Waits until a handler has ended, and its future is dropped. Cancel safe.
+    async fn next_ended(&mut self) -> Option<(JobId, Settlement)> {
+        let (task, result) = match self.running.join_next_with_id().await? {
+            Ok(ended) => ended,
+            Err(error) if error.is_cancelled() => (error.id(), Settlement::RELEASE),
+            // The panic hook has printed its message, which may quote the body.
+            Err(error) => (error.id(), Settlement::retry(None, "the handler panicked")),
+        };
+        Some((self.all.remove(&task).expect("it was started").job, result))
     }
-
-    fn on_ended(&mut self, ended: Result<(MessageId, PendingAck), JoinError>) {
-        match ended {
-            Ok((id, settlement)) => _ = self.settling.spawn(async move { (id, settlement.await) }),
-            // A destructor of a cancelled handler panicked. The message was dropped with the task.
-            Err(error) => tracing::warn!(%error, "job failed"),
-        }
-    }
-}
-
-fn on_settled(settled: Result<(MessageId, Result<(), Error>), JoinError>) -> Result<(), Error> {
-    match settled.map_err(|_| Error::cut_off())? {
-        (_, Ok(())) => Ok(()),
-        (id, Err(error)) => {
-            tracing::warn!(%id, %error, "settlement not confirmed; the job may run again");
-            Ok(())
-        }
-    }
-}
-
-/// Runs the handler for one message, and starts the settlement.
-async fn run_job(
-    received: Received,
-    handler: Handler,
-    timeout: Option<Duration>,
-    mut phase: watch::Receiver<Phase>,
-) -> (MessageId, PendingAck) {
-    let (id, mut lease) = (received.id, received.lease().await);
-    let mut same = lease.clone();
-    let may_start = tokio::select! {
-        biased;
-        may_start = async {
-            lease.certain().await;
-            received.start().await
-        } => may_start,
-        () = same.ending() => false,
-        _ = phase.wait_for(|it| *it != Phase::Working) => false,
-    };
-    if !may_start {
-        return (id, received.settle(SettleAction::Release, ""));
-    }
-    let job = catching_panics(async { handler(Job::of(&received)).await });
-    let (job, timed) = (lease.clone().while_certain(job), lease.clone());
-    let timed_out = async {
-        let Some(timeout) = timeout else { return pending().await };
-        timed.certain_for(timeout).await;
-        JobError::retry(format!("timed out after {timeout:?}"))
-    };
-    // The lease is checked first, so that a handler never continues without it.
-    let result = tokio::select! {
-        biased;
-        () = lease.ending() => {
-            tracing::warn!(%id, "job cancelled: its lease is lost");
-            None
-        }
-        result = job => Some(result),
-        _ = phase.wait_for(|it| *it == Phase::Cancelling) => None,
-        error = timed_out => Some(Err(error)),
-    };
-    let settlement = match result {
-        Some(Ok(())) => received.ack_later(),
-        Some(Err(JobError { action, reason, detail })) => {
-            tracing::warn!(%id, attempt = received.attempt, reason, error = detail, "job failed");
-            received.settle(action, &reason)
-        }
-        // After a lost lease too: the cluster may still count it as ours, if it was down.
-        None => received.settle(SettleAction::Release, ""),
-    };
-    (id, settlement)
-}
-
-/// Converts a panic into a failed attempt. The panic hook has printed its message, which may quote
-/// the body and so is no part of the reason.
-async fn catching_panics(job: impl Future<Output = Result<(), JobError>>) -> Result<(), JobError> {
-    let mut job = pin!(job);
-    poll_fn(|context| {
-        catch_unwind(AssertUnwindSafe(|| job.as_mut().poll(context)))
-            .unwrap_or_else(|_| Poll::Ready(Err(JobError::retry("the handler panicked"))))
-    })
-    .await
 }

@@ -162,8 +162,9 @@ pub struct Delivery {
     pub position: Option<Position>,
     /// The attempt that the application saw, from 1.
     pub attempt: u32,
-    /// Until then the lease must not expire: it was long enough, or the consumer was alive,
-    /// connected and extending it. Zero promises nothing.
+    /// Until then the lease must not expire: it was long enough, the consumer was alive, connected
+    /// and extending it, or a worker let its job run, also without a connection. Zero promises
+    /// nothing.
     pub holds_until: Duration,
     /// Whether the cluster must know that the application began the message, because the consumer
     /// had time to report that.

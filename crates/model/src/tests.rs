@@ -131,6 +131,17 @@ fn a_message_has_one_holder_and_its_lease_does_not_end_early() {
     assert_eq!(second.settle(1, Settlement::Ack).rules(), ["delivery"]);
 }
 
+/// Behaviour B12.
+#[test]
+fn no_other_consumer_gets_a_message_while_a_silent_worker_runs_its_job() {
+    let ran_until = |seconds| {
+        let story = Story::delivered();
+        story.lease(|delivery| delivery.holds_until = Duration::from_secs(seconds)).deliver(2, 1, 2)
+    };
+    assert_eq!(ran_until(6).rules(), ACCEPTED);
+    assert_eq!(ran_until(8).rules(), ["delivery"]);
+}
+
 /// Behaviour B3.
 #[test]
 fn the_attempt_counts_exactly_the_failures() {

@@ -25,6 +25,9 @@ pub struct Features(pub u64);
 impl Features {
     /// What both ends of every connection of this build announce.
     pub const THIS_BUILD: Self = Self(0);
+    /// Only a proof of the client's death ends its leases early: see
+    /// [`Endpoint`](crate::handshake::Endpoint). A node announces it to a client that does.
+    pub const PROOF_OF_DEATH: Self = Self(1);
 
     /// Whether these include all of `wanted`.
     pub fn has(self, wanted: Self) -> bool {

@@ -11,7 +11,10 @@
 //! Both proofs cover the bytes of both hellos and the [`ChannelBinding`], so neither can be
 //! replayed, or forwarded into another TLS session.
 
-use std::ops::RangeInclusive;
+use std::{
+    net::{IpAddr, SocketAddr},
+    ops::{Range, RangeInclusive},
+};
 
 use bytes::{Bytes, BytesMut};
 
@@ -55,6 +58,35 @@ impl TaskId {
     pub fn nonce(self, mut random: [u8; 32]) -> [u8; 32] {
         random[..8].copy_from_slice(&self.0);
         random
+    }
+}
+
+/// Names the client's end of a TCP connection, by a hash of its address and port.
+///
+/// If client and node see the same one, no proxy or NAT is between them. Then only the client's
+/// kernel closes the connection. A living client sends `GoAway` first, so a close without that
+/// proves that its process has died. The default is that of a connection in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Endpoint(pub [u8; 8]);
+
+impl Endpoint {
+    /// Its place in the nonce of a client's hello.
+    const IN_NONCE: Range<usize> = 8..16;
+
+    /// The endpoint of a socket with this address.
+    pub fn of(address: SocketAddr) -> Self {
+        // A listener for all IPv6 addresses sees those of IPv4 in their mapped form.
+        let ip = match address.ip() {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
+        let hash = sha256(&[&ip.octets(), &address.port().to_be_bytes()]);
+        Self(*hash.first_chunk().expect("8 of 32 bytes"))
+    }
+
+    fn of_hello(hello: &ClientHello) -> Option<Self> {
+        let bytes = hello.nonce[Self::IN_NONCE].try_into().expect("8 bytes");
+        hello.features.has(Features::PROOF_OF_DEATH).then_some(Self(bytes))
     }
 }
 
@@ -188,21 +220,29 @@ pub struct ClientReady {
 impl ClientHandshake {
     /// Starts a handshake without TLS and writes the hello. `nonce`: new random bytes.
     pub fn start(credential: Credential, nonce: [u8; 32], out: &mut BytesMut) -> Self {
-        Self::begin(credential, Purpose::All, ChannelBinding::default(), nonce, out)
+        Self::begin(credential, Purpose::All, ChannelBinding::default(), nonce, None, out)
     }
 
     /// Starts a handshake with every option.
+    ///
+    /// * `endpoint`: this end of the connection. `None`: any close counts as the client's death.
     pub fn begin(
         credential: Credential,
         purpose: Purpose,
         binding: ChannelBinding,
-        nonce: [u8; 32],
+        mut nonce: [u8; 32],
+        endpoint: Option<Endpoint>,
         out: &mut BytesMut,
     ) -> Self {
+        let mut features = Features::THIS_BUILD;
+        if let Some(endpoint) = endpoint {
+            nonce[Endpoint::IN_NONCE].copy_from_slice(&endpoint.0);
+            features.0 |= Features::PROOF_OF_DEATH.0;
+        }
         let hello = ClientHello {
             version_min: *PROTOCOL_VERSIONS.start(),
             version_max: *PROTOCOL_VERSIONS.end(),
-            features: Features::THIS_BUILD,
+            features,
             message_bytes_max: SEALED_BYTES_MAX as u32,
             auth: purpose.to_u8(),
             principal: credential.principal.clone(),
@@ -325,6 +365,7 @@ pub struct ServerHandshake {
     binding: ChannelBinding,
     purpose: Purpose,
     task: TaskId,
+    endpoint: Option<Endpoint>,
     availability: Availability,
     carried: Vec<Generation>,
 }
@@ -346,6 +387,7 @@ impl ServerHandshake {
             binding: ChannelBinding::default(),
             purpose: Purpose::All,
             task: TaskId::default(),
+            endpoint: None,
             availability: Availability::default(),
             carried: Vec::new(),
         }
@@ -375,6 +417,11 @@ impl ServerHandshake {
     /// Whose connection it is, according to the client's hello.
     pub fn task(&self) -> TaskId {
         self.task
+    }
+
+    /// The client's end of the connection, according to its hello. `None`: it names none.
+    pub fn endpoint(&self) -> Option<Endpoint> {
+        self.endpoint
     }
 
     /// Largest sealed message that the client can receive, in bytes. 0 before the hello.
@@ -431,6 +478,8 @@ impl ServerHandshake {
             self.purpose =
                 Purpose::from_u8(hello.auth).ok_or(HandshakeError::Malformed(header.kind))?;
             self.task = TaskId(*hello.nonce.first_chunk().expect("8 of 32 bytes"));
+            self.endpoint = Endpoint::of_hello(&hello);
+            self.hello.features.0 |= hello.features.0 & Features::PROOF_OF_DEATH.0;
             let hellos = sha256(&[&bytes, &body_bytes(&self.hello), &self.binding.0]);
             self.client = Some((hello.principal, hellos));
             frame::encode(&self.hello, 0, out);
@@ -509,7 +558,7 @@ mod tests {
     ) -> Ends {
         let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
         let mut client =
-            ClientHandshake::begin(credential, Purpose::All, of_client, [1; 32], &mut up);
+            ClientHandshake::begin(credential, Purpose::All, of_client, [1; 32], None, &mut up);
         let mut server = server(2);
         server.bind(of_node);
         let mut principal = None;
@@ -585,11 +634,30 @@ mod tests {
     #[test]
     fn a_later_client_gets_the_common_version_and_others_learn_what_to_upgrade() {
         let hello = greet(1..=9, 1).unwrap();
-        assert_eq!((hello.version, hello.features), (2, Features::THIS_BUILD));
+        assert_eq!((hello.version, hello.features), (2, Features::PROOF_OF_DEATH));
         let refusal = |versions| greet(versions, 1).unwrap_err().to_string();
         assert!(refusal(8..=9).ends_with("8 to 9, and the node 2 to 2: upgrade the nodes"));
         assert!(refusal(1..=1).ends_with("upgrade the client, which is of release 0.1.0"));
         assert!(refusal(0..=0).ends_with("upgrade the client"));
+    }
+
+    #[test]
+    fn a_node_learns_the_endpoint_of_a_client_that_names_one() {
+        let own = Endpoint::of("192.0.2.1:4000".parse().unwrap());
+        for endpoint in [None, Some(own)] {
+            let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
+            let (credential, binding) = (credential("app", 7), ChannelBinding::default());
+            ClientHandshake::begin(credential, Purpose::All, binding, [1; 32], endpoint, &mut up);
+            let (header, body) = frames(&mut up).remove(0);
+            let mut server = server(2);
+            server.frame(WallTime(0), header, body, &knows([7, 8]), &mut down).unwrap();
+            let (header, body) = frames(&mut down).remove(0);
+            let hello: ServerHello = read(header, body).unwrap();
+            assert_eq!(server.endpoint(), endpoint);
+            assert_eq!(hello.features.has(Features::PROOF_OF_DEATH), endpoint.is_some());
+        }
+        assert_eq!(Endpoint::of("[::ffff:192.0.2.1]:4000".parse().unwrap()), own);
+        assert_ne!(Endpoint::of("192.0.2.1:4001".parse().unwrap()), own);
     }
 
     #[test]

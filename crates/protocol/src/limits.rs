@@ -142,7 +142,7 @@ pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 pub const FORGET_AFTER: Duration = Duration::from_hours(7 * 24);
 /// Longest pause of a producer before it repeats a refused publish, with its jitter.
 pub const RETRY_PAUSE_MAX: Duration = Duration::from_millis(750);
-/// Time that a consumer whose connection has closed has to reclaim its leases on another one.
+/// Time after which the messages of a consumer return that has left, or counts as dead.
 pub const RECLAIM_WINDOW: Duration = Duration::from_secs(2);
 /// Lease of a delivered message, unless extended.
 pub const LEASE: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Consumers, which several threads or tasks may share, and the leases of their messages.
+//! Consumers, which several threads or tasks may share.
 
 use std::{
     pin::pin,
@@ -14,9 +14,10 @@ use tokio::{sync::Notify, time::timeout};
 use crate::{
     arguments::{Value, duration, each_option, optional_duration, start},
     call::{Call, lock},
-    error::invalid,
+    error::{exception, invalid},
     message::Message,
     runtime::{Owned, Runtime},
+    worker::{self, SharedJobs, Worker},
 };
 
 #[pyclass(frozen, module = "swarmmq._native")]
@@ -25,8 +26,9 @@ pub(crate) struct Consumer(Arc<Owned<Arc<Shared>>>);
 
 /// No call holds the lock while it waits. Otherwise a waiting call would delay `close`.
 struct Shared {
-    /// `None`: it is closed.
+    /// `None`: it is closed, or its worker has it.
     consumer: Mutex<Option<client::Consumer>>,
+    jobs: SharedJobs,
     /// `None`: it is closed, and no longer keeps the client open.
     source: Mutex<Option<Arc<Source>>>,
     changed: Arc<Changed>,
@@ -98,7 +100,7 @@ impl Consumer {
         source: Source,
     ) -> Self {
         let (consumer, source) = (Mutex::new(Some(consumer)), Mutex::new(Some(Arc::new(source))));
-        let shared = Shared { consumer, source, changed: Arc::default() };
+        let shared = Shared { consumer, jobs: Arc::default(), source, changed: Arc::default() };
         Self(Arc::new(Owned::new(runtime, Arc::new(shared))))
     }
 }
@@ -114,7 +116,7 @@ impl Consumer {
                 Some(wait) => shared.next_within(wait).await?,
                 None => Some(shared.next().await?),
             };
-            Ok(next.map(|received| Message::received(runtime, received)))
+            Ok(next.map(|received| Message::received(runtime, Arc::new(received))))
         }))
     }
 
@@ -125,8 +127,21 @@ impl Consumer {
         Ok(())
     }
 
+    /// Hands the consumer to a worker. Times are in seconds.
+    fn work(&self, slots: u32, grace: f64, job_timeout: Option<f64>) -> PyResult<Worker> {
+        let shared = self.0.get()?;
+        let consumer = lock(&shared.consumer).take().ok_or_else(|| exception(&Error::Closed))?;
+        lock(&shared.source).take();
+        shared.changed.0.notify_waiters();
+        let jobs = consumer.jobs(worker::config(slots, grace, job_timeout));
+        Ok(Worker::new(self.0.runtime, &shared.jobs, jobs))
+    }
+
     fn close(&self) -> PyResult<Call> {
         let shared = self.0.get()?;
+        if let Some(working) = &mut *lock(&shared.jobs) {
+            working.close();
+        }
         let consumer = lock(&shared.consumer).take();
         lock(&shared.source).take();
         shared.changed.0.notify_waiters();
@@ -174,41 +189,5 @@ fn lifetime(value: &Value<'_>) -> PyResult<Lifetime> {
         Ok("temporary") => Ok(Lifetime::Temporary),
         Ok(_) => Err(invalid("a lifetime is permanent, temporary or a duration")),
         Err(_) => duration(value).map(Lifetime::Idle),
-    }
-}
-
-#[pyclass(frozen, module = "swarmmq._native")]
-#[derive(Clone)]
-pub(crate) struct Lease(Arc<Owned<client::Lease>>);
-
-impl Lease {
-    pub(crate) fn new(runtime: &'static Runtime, lease: client::Lease) -> Self {
-        Self(Arc::new(Owned::new(runtime, lease)))
-    }
-}
-
-#[pymethods]
-impl Lease {
-    /// Has a result when the lease has ended, or shortly before it runs out.
-    fn ending(&self) -> PyResult<Call> {
-        let mut lease = self.0.get()?.clone();
-        Ok(Call::unit(self.0.runtime, async move {
-            lease.ending().await;
-            Ok(())
-        }))
-    }
-
-    fn is_certain(&self) -> PyResult<bool> {
-        Ok(self.0.get()?.certain_until().is_some())
-    }
-
-    /// Has a result when the lease is certain, and has been so for `seconds` from now in all.
-    fn certain(&self, seconds: f64) -> PyResult<Call> {
-        let mut lease = self.0.get()?.clone();
-        Ok(Call::unit(self.0.runtime, async move {
-            lease.certain().await;
-            lease.certain_for(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)).await;
-            Ok(())
-        }))
     }
 }

@@ -4,7 +4,7 @@
 //! method returns a [`call::Call`], and Python waits for it on a file descriptor. So the
 //! interpreter lock, signals, cancellation and the exit of the interpreter need no code here.
 //!
-//! Absent here: the public API with its documentation, the worker loop, and spans. They are in
+//! Absent here: the public API with its documentation, running handlers, and spans. They are in
 //! `swarmmq/`, where `_native.pyi` has the types of this module.
 
 mod administration;
@@ -18,6 +18,7 @@ mod message;
 mod producer;
 mod runtime;
 mod warnings;
+mod worker;
 
 #[pyo3::pymodule(name = "_native", gil_used = true)]
 mod native {
@@ -27,11 +28,12 @@ mod native {
     use crate::{
         call::{Call, Mailbox},
         client::{Client, clients_ended, connect},
-        consumer::{Consumer, Lease},
+        consumer::Consumer,
         exchange::{HostConnection, QueueState, VirtualHost},
         message::Message,
         producer::{Producer, Receipt, Schedule},
         warnings::take_warnings,
+        worker::{Event, Worker},
     };
 
     #[pymodule_init]

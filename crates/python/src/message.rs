@@ -16,7 +16,6 @@ use swarmmq_client::{
 use crate::{
     arguments::{Value, optional_duration},
     call::Call,
-    consumer::Lease,
     error::invalid,
     runtime::{Owned, Runtime},
 };
@@ -93,10 +92,10 @@ impl Message {
         Self(Arc::new(Content { attempt, redelivered, ..content!(message) }))
     }
 
-    pub(crate) fn received(runtime: &'static Runtime, received: Received) -> Self {
-        let Received { attempt, redelivered, .. } = received;
+    pub(crate) fn received(runtime: &'static Runtime, received: Arc<Received>) -> Self {
+        let Received { attempt, redelivered, .. } = *received;
         let content = Content { attempt, redelivered, ..content!(received) };
-        let received = Some(Owned::new(runtime, Arc::new(received)));
+        let received = Some(Owned::new(runtime, received));
         Self(Arc::new(Content { received, ..content }))
     }
 
@@ -270,14 +269,13 @@ impl Message {
         Ok(Call::unit(runtime, async move { received.release().await }))
     }
 
-    fn _start(&self) -> PyResult<Call> {
+    /// For a consumer with job slots. Has its result when the cluster can know of it.
+    fn _begin(&self) -> PyResult<Call> {
         let (received, runtime) = self.delivery()?;
-        Ok(Call::new(runtime, async move { Ok(received.start().await) }))
-    }
-
-    fn _lease(&self) -> PyResult<Call> {
-        let (received, runtime) = self.delivery()?;
-        Ok(Call::new(runtime, async move { Ok(Lease::new(runtime, received.lease().await)) }))
+        Ok(Call::unit(runtime, async move {
+            received.lease().await;
+            Ok(())
+        }))
     }
 }
 

@@ -1,8 +1,6 @@
-"""The worker loop: runs a handler for each message, and settles the message by how it ended.
+"""Runs the handlers of a worker. The native module says when a job starts and when it is cancelled.
 
-Invariant: a message is acknowledged only if its handler returned without being cancelled. A handler
-is cancelled before its message is given back. Blocking handlers run under the same loop, each in a
-thread of `_threads.py`. Those in tasks are suspended while their lease is not certain.
+Blocking handlers run under the same loop, each in a thread of `_threads.py`.
 """
 
 from __future__ import annotations
@@ -13,33 +11,22 @@ import inspect
 import os
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from types import AsyncGeneratorType, CoroutineType, GeneratorType, coroutine
-from typing import Any, TypeVar
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
 from . import _native
-from ._native import Call, Lease, Message
+from ._native import Message
 from ._threads import JobCancelled as JobCancelled
 from ._threads import Threads
 from ._waiting import log, wait
-from .errors import (
-    ClosedError,
-    Error,
-    InvalidError,
-    LeaseLostError,
-    UndecryptableError,
-    UnknownOutcomeError,
-)
+from .errors import Error, InvalidError
 from .options import Duration
 
-T = TypeVar("T")
-
-# A cancelled handler has this long to end. Then the worker continues without it.
-_CANCEL_SECONDS = 1
-# With more such handlers the worker raises an error, so that its process can be restarted.
+# With more handlers that ignore their cancellation, the worker raises an error, so that its
+# process can be restarted.
 _ABANDONED_MAX = 100
 # No event loop can wait for a `threading.Event`.
 _STOP_POLL_SECONDS = 0.05
@@ -84,7 +71,7 @@ async def run_tasks(
     """Runs a worker whose jobs are tasks."""
     stop = stop or asyncio.Event()
     _check_types(handler, stop, asyncio.Event)
-    await _Worker(settings, handler, stop.is_set, suspends=True).run(stop.wait)
+    await _Worker(settings, handler, stop.is_set).run(stop.wait)
 
 
 def run_threads(
@@ -107,7 +94,7 @@ def run_threads(
     try:
         # The factory keeps the event loop that the program has set for this thread.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            runner.run(_Worker(settings, in_thread, is_stopped, suspends=False).run(stopped))
+            runner.run(_Worker(settings, in_thread, is_stopped).run(stopped))
     finally:
         threads.close()
 
@@ -181,13 +168,14 @@ def _seconds(name: str, duration: Duration) -> float:
     return seconds
 
 
+@dataclass(frozen=True)
 class _Job:
-    """A message from its arrival until its handler has ended."""
+    message: Message
+    task: asyncio.Task[BaseException | None]
 
-    def __init__(self, message: Message, lease: Lease) -> None:
-        self.message, self.lease = message, lease
-        self.started = asyncio.Event()
-        self.is_cancelled = False
+
+class _NotStarted(Exception):
+    """The worker was stopped before the task of a job had its first step."""
 
 
 class _Worker:
@@ -196,133 +184,61 @@ class _Worker:
         settings: Settings,
         handler: Callable[[Message], Awaitable[object]],
         is_stopped: Callable[[], bool],
-        suspends: bool,
     ) -> None:
         if not 1 <= settings.concurrency < 2**32:
             raise InvalidError("concurrency is at least 1, and below 2**32", "invalid_argument")
         timeout = settings.job_timeout
-        self._timeout_seconds = None if timeout is None else _seconds("job_timeout", timeout)
-        self._grace_seconds = _seconds("grace", settings.grace)
-        self._settings, self._handler, self._is_stopped = settings, handler, is_stopped
-        self._suspends = suspends
-        self._slots = asyncio.Semaphore(settings.concurrency)
-        self._running: set[asyncio.Task[None]] = set()
-        # The tasks of handlers that wait for a certain lease, or for a rate.
-        self._waiting: dict[_Job, asyncio.Task[BaseException | None]] = {}
-        # Bounded by the credit of the consumer.
-        self._settling: set[asyncio.Task[None]] = set()
-        self._abandoned: set[asyncio.Task[BaseException | None]] = set()
-        self._errors: list[BaseException] = []
-        self._failed = asyncio.Event()
+        timeout_seconds = None if timeout is None else _seconds("job_timeout", timeout)
+        grace_seconds = _seconds("grace", settings.grace)
+        self._native = settings.consumer.work(settings.concurrency, grace_seconds, timeout_seconds)
+        self._span = settings.span
+        self._handler = handler
+        self._is_stopped = is_stopped
+        self._jobs: dict[int, _Job] = {}
+        self._cancelled: set[int] = set()
+        self._abandoned: set[int] = set()
 
     async def run(self, stopped: Callable[[], Awaitable[object]]) -> None:
-        consumer = self._settings.consumer
-        consumer.set_job_slots(self._settings.concurrency)
-        receiving: set[asyncio.Task[None]] = set()
-        self._spawn(receiving, self._receive())
-        ends = [asyncio.ensure_future(stopped()), asyncio.ensure_future(self._failed.wait())]
+        stopping = asyncio.ensure_future(stopped())
+        stopping.add_done_callback(lambda _: self._native.stop())
         try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            consumer.set_job_slots(0)
-            for waiting in self._waiting.values():
-                waiting.cancel()
-            await _ended(self._running, self._grace_seconds)
+            await self._serve()
+        except (Exception, asyncio.CancelledError):
+            self._native.stop_now()
+            # The first exception is the one to raise.
+            with suppress(Error):
+                await self._serve(is_ending=True)
+            raise
         finally:
-            for task in (*ends, *receiving):
-                task.cancel()
-            # A task that is cancelled before its first step would drop its message unsettled.
-            await asyncio.sleep(0)
-            for task in self._running:
-                task.cancel()
-            await _ended(self._running)
-            # Closing bounds the wait for the settlements.
-            await wait(consumer.close())
-            await _ended(self._settling)
-        if self._errors:
-            raise self._errors[0]
+            stopping.cancel()
+            self._native.close()
 
-    def _spawn(self, tasks: set[asyncio.Task[None]], work: Awaitable[None]) -> None:
-        """Starts a task that is in `tasks` while it runs. Its error ends the worker."""
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()):
-                self._errors.append(error)
-                self._failed.set()
-
-        task = asyncio.ensure_future(work)
-        tasks.add(task)
-        task.add_done_callback(on_done)
-
-    async def _receive(self) -> None:
-        while True:
-            await self._slots.acquire()
-            try:
-                message = await wait(self._settings.consumer.receive(None))
-            except UndecryptableError as error:
-                log.warning("message skipped: %s", error)
-                self._slots.release()
-                continue
-            assert message is not None, "a receive without a timeout returns a message"
-            self._spawn(self._running, self._run_job(message))
-
-    async def _run_job(self, message: Message) -> None:
-        settlement = message._release()
-        try:
-            # This round trip to the client's thread also lets it report that the job has begun.
-            lease = await wait(message._lease())
-            ending = lease.ending()
-            if ending.poll() is ... and not (self._is_stopped() or self._errors):
-                settlement = await self._supervise(_Job(message, lease), ending) or settlement
-        finally:
-            self._slots.release()
-            self._settle(message, settlement)
-        if len(self._abandoned) > _ABANDONED_MAX:
-            raise RuntimeError(f"more than {_ABANDONED_MAX} cancelled handlers have not ended")
-
-    async def _supervise(self, job: _Job, ending: Call[None]) -> Call[None] | None:
-        """Runs the handler. Returns its settlement, or `None` if the message goes back."""
-        message = job.message
-        task = self._waiting[job] = asyncio.ensure_future(self._start(job))
-        lost = asyncio.ensure_future(wait(ending))
-        ends: list[asyncio.Future[Any]] = [lost]
-        if (seconds := self._timeout_seconds) is not None:
-            ends.append(asyncio.ensure_future(self._time_out(job, seconds)))
-        try:
-            await asyncio.wait([task, *ends], return_when=asyncio.FIRST_COMPLETED)
-            if not job.started.is_set():
-                return None
-            if task.done():
-                return _settlement(message, task.result())
-            if lost.done():
-                log.warning("job %s cancelled: its lease is lost", message.id)
-                return None
-            return _settlement(message, Retry(f"timed out after {self._timeout_seconds} s"))
-        finally:
-            for end in ends:
-                end.cancel()
-            self._waiting.pop(job, None)
-            await self._cancel(job, task)
-
-    async def _time_out(self, job: _Job, seconds: float) -> None:
-        await job.started.wait()
-        await (wait(job.lease.certain(seconds)) if self._suspends else asyncio.sleep(seconds))
-
-    async def _start(self, job: _Job) -> BaseException | None:
-        if not job.lease.is_certain():
-            await wait(job.lease.certain(0))
-        # No other task runs between the grant and the handler.
-        if not await wait(job.message._start()) or self._is_stopped():
-            return None
-        del self._waiting[job]
-        job.started.set()
-        work = self._handle(job.message)
-        return await (_while_certain(job, work) if self._suspends else work)
+    async def _serve(self, is_ending: bool = False) -> None:
+        while event := await wait(self._native.next()):
+            if message := event.message:
+                task = asyncio.ensure_future(self._handle(message))
+                self._jobs[event.job] = _Job(message, task)
+                task.add_done_callback(functools.partial(self._on_done, event.job))
+            elif event.kind == "warning":
+                log.warning("%s", event.text)
+            elif event.kind == "cancel":
+                self._cancel(event.job, event.text)
+            else:
+                message_id = self._jobs[event.job].message.id
+                log.warning("job %s was cancelled and has not ended; it is abandoned", message_id)
+                self._abandoned.add(event.job)
+                if len(self._abandoned) > _ABANDONED_MAX and not is_ending:
+                    raise RuntimeError(
+                        f"more than {_ABANDONED_MAX} cancelled handlers have not ended"
+                    )
 
     async def _handle(self, message: Message) -> BaseException | None:
         """Returns how the handler failed. Even `sys.exit` fails only this job."""
+        if self._is_stopped():
+            self._native.stop()
+            return _NotStarted()
         try:
-            with self._settings.span(message):
+            with self._span(message):
                 # An ordinary function has done its work by now.
                 started: object = self._handler(message)
                 result = await started if inspect.isawaitable(started) else started
@@ -336,74 +252,38 @@ class _Worker:
             return error
         return None
 
-    async def _cancel(self, job: _Job, task: asyncio.Task[BaseException | None]) -> None:
-        job.is_cancelled = True
-        if task.cancel():
-            await asyncio.wait([task], timeout=_CANCEL_SECONDS)
-        if not task.done():
-            log.warning("job %s was cancelled and has not ended; it is abandoned", job.message.id)
-            self._abandoned.add(task)
-            task.add_done_callback(self._abandoned.discard)
+    def _cancel(self, number: int, why: str) -> None:
+        job = self._jobs[number]
+        self._cancelled.add(number)
+        job.task.cancel()
+        if why:
+            log.warning("job %s cancelled: %s", job.message.id, why)
 
-    def _settle(self, message: Message, settlement: Call[None]) -> None:
-        async def confirm() -> None:
-            try:
-                await wait(settlement)
-            # Any other error is a refusal, after which the worker could complete no job.
-            except (UnknownOutcomeError, LeaseLostError, ClosedError) as error:
-                log.warning("settlement of job %s not confirmed: %s", message.id, error)
+    def _on_done(self, number: int, task: asyncio.Task[BaseException | None]) -> None:
+        message = self._jobs.pop(number).message
+        was_cancelled = number in self._cancelled
+        self._cancelled.discard(number)
+        self._abandoned.discard(number)
+        if was_cancelled or task.cancelled() or task.exception():
+            self._native.release(number)
+        else:
+            self._finish(number, message, task.result())
 
-        self._spawn(self._settling, confirm())
-        # The first poll starts it, before the consumer can close. `confirm` gets the same result.
-        with suppress(Error):
-            settlement.poll()
-
-
-@coroutine
-def _while_certain(job: _Job, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
-    """Awaits `work`, and holds its next step back while the lease is not certain.
-
-    Once the worker has cancelled the job, it runs freely: it has to clean up. Any other
-    cancellation is held back, such as that of `asyncio.timeout`.
-    """
-    error: BaseException | None = None
-    while True:
+    def _finish(self, number: int, message: Message, error: BaseException | None) -> None:
+        if error is None:
+            return self._native.ack(number)
+        if isinstance(error, _NotStarted):
+            return self._native.release(number)
+        details = None if isinstance(error, Retry | DeadLetter) else error
+        log.warning(
+            "job %s failed in attempt %d: %r", message.id, message.attempt, error, exc_info=details
+        )
         try:
-            if not (job.is_cancelled or isinstance(error, GeneratorExit) or job.lease.is_certain()):
-                yield from wait(job.lease.certain(0)).__await__()
-        except BaseException as interruption:
-            error = interruption
-            continue
-        try:
-            awaited = work.send(None) if error is None else work.throw(error)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        try:
-            error = yield awaited
-        except BaseException as interruption:
-            error = interruption
-
-
-def _settlement(message: Message, error: BaseException | None) -> Call[None]:
-    if error is None:
-        return message._ack()
-    is_intended = isinstance(error, Retry | DeadLetter)
-    details = None if is_intended else error
-    log.warning(
-        "job %s failed in attempt %d: %r", message.id, message.attempt, error, exc_info=details
-    )
-    try:
-        if isinstance(error, Retry):
-            return message._retry(error.delay, error.reason)
-        if isinstance(error, DeadLetter):
-            return message._dead_letter(error.reason)
-    except (TypeError, ValueError) as invalid:
-        return _settlement(message, invalid)
-    # Reasons are not encrypted, and the text of an exception may quote the body.
-    return message._retry(None, f"the handler raised {type(error).__qualname__}")
-
-
-async def _ended(tasks: set[asyncio.Task[None]], seconds: float | None = None) -> None:
-    if tasks:
-        await asyncio.wait(tasks, timeout=seconds)
+            if isinstance(error, Retry):
+                return self._native.retry(number, error.delay, error.reason)
+            if isinstance(error, DeadLetter):
+                return self._native.dead_letter(number, error.reason)
+        except (TypeError, ValueError) as invalid:
+            return self._finish(number, message, invalid)
+        # Reasons are not encrypted, and the text of an exception may quote the body.
+        return self._native.retry(number, None, f"the handler raised {type(error).__qualname__}")

@@ -49,8 +49,9 @@ def celery(swarmmq_cluster):
 
 @pytest.fixture
 def worker(celery, app):
-    def start(name="a", pool="prefork", concurrency=1):
-        process = celery("worker", "-E", f"-n{name}@test", f"--pool={pool}", f"-c{concurrency}")
+    def start(name="a", pool="prefork", concurrency=1, prefetch=1):
+        slots = [f"-c{concurrency}", f"--prefetch-multiplier={prefetch}"]
+        process = celery("worker", "-E", f"-n{name}@test", f"--pool={pool}", *slots)
         until(lambda: app.control.ping([f"{name}@test"], timeout=0.3))
         return process
 
@@ -201,6 +202,21 @@ def test_the_job_of_a_killed_worker_starts_elsewhere(app, worker, reported, tmp_
     first.kill()
     killed = time.monotonic()
     assert reported() == "begun" and time.monotonic() - killed < 5
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_only_the_tasks_that_a_killed_worker_has_begun_count_a_failure(
+    app, worker, reported, client, tmp_path, pool
+):
+    first = worker(pool=pool, concurrency=2, prefetch=3)
+    for _ in range(6):
+        send(app, "wait_for", str(tmp_path / "end"))
+    assert [reported(), reported()] == ["begun"] * 2
+    until(lambda: len(app.control.inspect(timeout=0.3).reserved()["a@test"]) == 4)
+    os.killpg(first.pid, signal.SIGKILL)
+    consumer = client.subscribe("celery.celery")
+    again = [take(consumer) for _ in range(6)]
+    assert sorted(message.attempt for message in again) == [1, 1, 1, 1, 2, 2]
 
 
 def test_a_chain_continues_after_an_outage(app, worker, reported, swarmmq_cluster, tmp_path):

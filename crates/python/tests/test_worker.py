@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any
 
 import pytest
@@ -156,66 +156,60 @@ def test_a_job_is_cancelled_when_its_lease_runs_out_in_an_outage(
     worker.finish()
 
 
-def test_a_task_and_its_timeout_are_suspended_during_an_outage(
-    client: Client, swarmmq_cluster: Cluster
+def test_a_job_runs_once_through_an_outage(
+    worker: Worker, client: Client, swarmmq_cluster: Cluster
 ) -> None:
+    send(client, "hang")
+    worker.start(grace=0)
+    until(lambda: worker.begun)
+    swarmmq_cluster.kill(1)
+    # The outage is the subject, and is longer than the time in which a dead worker is noticed.
+    assert not wait([worker.ended], timeout=5).done
+    swarmmq_cluster.start(1)
+    rival = client.subscribe("jobs")
+    assert (rival.receive(4), worker.begun, worker.cancelled) == (None, [(b"hang", 1)], 0)
+    worker.finish()
+    assert take(rival).attempt == 1
+
+
+def test_closing_its_consumer_ends_a_worker(client: Client) -> None:
     send(client, "job")
-    steps: list[tuple[float, int]] = []
+    consumer = client.subscribe("jobs")
 
-    async def main() -> float:
-        begun, done = asyncio.Event(), asyncio.Event()
+    def handle(_: Message) -> None:
+        consumer.close()
+        while True:
+            time.sleep(0.01)
 
-        async def handle(job: Message) -> None:
-            begun.set()
-            while len(steps) < 30:
-                steps.append((time.monotonic(), job.attempt))
-                await asyncio.sleep(0.1)
-            done.set()
-
-        async with await aio.connect() as own:
-            consumer = await own.subscribe("jobs")
-            working = asyncio.create_task(consumer.run(handle, stop=done, job_timeout=6))
-            await begun.wait()
-            await asyncio.to_thread(swarmmq_cluster.kill, 1)
-            killed = time.monotonic()
-            # The outage is longer than the timeout.
-            await asyncio.wait([working], timeout=7)
-            await asyncio.to_thread(swarmmq_cluster.start, 1)
-            await asyncio.wait_for(working, 30)
-            return killed
-
-    killed = asyncio.run(main())
-    assert not [at for at, _ in steps if 2 < at - killed < 7]
-    assert [attempt for _, attempt in steps] == [1] * 30
+    with pytest.raises(swarmmq.ClosedError):
+        consumer.run(handle)
+    assert take(client.subscribe("jobs")).attempt == 1
 
 
-def test_a_timeout_of_its_own_wakes_no_suspended_task_and_a_cancelled_one_cleans_up(
-    client: Client, swarmmq_cluster: Cluster
-) -> None:
-    client.create_address("jobs", lease=8)
+def test_cancelling_a_worker_cancels_its_jobs_and_counts_no_failure(client: Client) -> None:
     send(client, "job")
     steps: list[str] = []
 
     async def main() -> None:
-        done = asyncio.Event()
+        begun = asyncio.Event()
 
         async def handle(_: Message) -> None:
             try:
-                async with asyncio.timeout(4):
-                    await asyncio.to_thread(swarmmq_cluster.kill, 1)
-                    await asyncio.Event().wait()
-            except TimeoutError:
-                steps.append("woken")
+                begun.set()
+                await asyncio.Event().wait()
             finally:
-                done.set()
                 await asyncio.sleep(0)
                 steps.append("cleaned up")
 
-        async with await aio.connect(close_timeout=1) as own:
-            await (await own.subscribe("jobs")).run(handle, stop=done)
+        async with await aio.connect() as own:
+            working = asyncio.create_task((await own.subscribe("jobs")).run(handle))
+            await begun.wait()
+            working.cancel()
+            await asyncio.wait([working])
+            assert working.cancelled() and steps == ["cleaned up"]
 
     asyncio.run(main())
-    assert steps == ["cleaned up"]
+    assert take(client.subscribe("jobs")).attempt == 1
 
 
 def test_a_removed_group_ends_the_worker(worker: Worker, client: Client) -> None:

@@ -161,6 +161,8 @@ pub enum Bug {
     ConfirmAcksOfOthers,
     /// Let a new leader wait for the whole leases of a consumer that has gone.
     ForgetDeparturesAtElection,
+    /// Return the messages of a consumer soon after any close of its connection.
+    TakeSilenceForDeath,
     /// Call the loss of a node harmless although the others reach each other only through it.
     OverlookCutLinks,
     /// Count every voter of the cluster shard as able to write.
@@ -257,6 +259,7 @@ pub const ALL: &[Bug] = &[
     Bug::GrantEveryStart,
     Bug::ConfirmAcksOfOthers,
     Bug::ForgetDeparturesAtElection,
+    Bug::TakeSilenceForDeath,
     Bug::OverlookCutLinks,
     Bug::OverlookClusterShard,
     Bug::IgnoreReservedStop,

@@ -5,8 +5,9 @@
 //! be lost. A held message is never handed out a second time. Its lease outlasts a change of
 //! leaders, and a reconnect.
 //!
-//! The cluster ends a lease soon after it sees the connection close, which the consumer may not see
-//! at all. So a lease is *certain* only for that time after its leader has confirmed it.
+//! A lease is *certain* until shortly before it can have ended. A gateway of release 0.2 ends it
+//! soon after any close of the connection, which the consumer may not see at all. There it is
+//! certain only for that time after its leader has confirmed it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,9 +21,10 @@ use super::prefetch::Prefetch;
 use swarmmq_protocol::{
     envelope::Batch,
     error::{Code, Outcome},
+    extension::Features,
     frame::{
-        self, Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Response, Settle, SettleAction,
-        SettleItem, Settled, SettledRun, SettledRuns, StartAt, Subscribe, Subscribed,
+        self, Begun, Credit, Deliver, DeliverItem, GoAway, Held, LeaseLost, Response, Settle,
+        SettleAction, SettleItem, Settled, SettledRun, SettledRuns, StartAt, Subscribe, Subscribed,
         SubscriptionEnded, Unsubscribe,
     },
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
@@ -33,10 +35,12 @@ use swarmmq_protocol::{
 
 /// The consumer checks for leases to extend every lease duration divided by this.
 const EXTEND_CHECK_SHARE: u32 = 6;
-/// Time for which a confirmed lease is certain. The rest of the window is for halting a job.
-const CERTAIN_FOR: Duration = RECLAIM_WINDOW.saturating_sub(Duration::from_millis(200));
-/// Pause between two requests to confirm the leases that the application follows. One can fail, and
-/// the next still take 0.8 s.
+/// A lease is certain until its length divided by this is left.
+const MARGIN_SHARE: u32 = 10;
+/// Upper limit of that margin.
+const MARGIN_MAX: Duration = Duration::from_secs(2);
+/// Pause between two extensions of the leases that the application follows. So a job outlasts an
+/// outage that is almost as long as its lease.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 /// Time in which a quick application can settle a message before the consumer reports it as begun.
 /// A message settled by then needs no report.
@@ -123,10 +127,21 @@ impl Handout {
 /// What a consumer knows of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
-    /// Until then, no closed connection gives the message to another consumer. At most `end`.
+    /// Until then a job may run. The time from there to `deadline` is for stopping it.
     pub certain_until: Instant,
+    /// By then a job must have stopped. What is left of the lease allows for the time that its
+    /// delivery took, and for clocks that run at different rates.
+    pub deadline: Instant,
     /// When it ends unless it is extended.
     pub end: Instant,
+}
+
+impl LeaseTimes {
+    /// Those of a lease of this `length`.
+    fn ending_at(end: Instant, length: Duration) -> Self {
+        let margin = (length / MARGIN_SHARE).min(MARGIN_MAX);
+        Self { certain_until: end - margin, deadline: end - margin / 2, end }
+    }
 }
 
 /// Consecutive messages for the application.
@@ -258,8 +273,9 @@ struct Message {
     /// Its even part of the bytes of its batch.
     bytes: u64,
     expires_at: Instant,
-    /// When it arrived, or when the latest extension was sent that its leader has granted.
-    confirmed_at: Instant,
+    /// From when on a close of the connection can have ended its lease. `None`: only the death of
+    /// this process does.
+    window_end: Option<Instant>,
     /// See [`Consumer::follow`].
     is_followed: bool,
     stage: Stage,
@@ -267,6 +283,8 @@ struct Message {
     is_credited_early: bool,
     /// The application has not taken the message in any delivery.
     is_untaken: bool,
+    /// The application works on it, so it is to blame if the process dies.
+    is_begun: bool,
     /// A consumer was lost while it worked on the message.
     is_suspect: bool,
     arrived_at: Instant,
@@ -291,6 +309,8 @@ pub struct Consumer {
     config: ConsumerConfig,
     state: SubscriptionState,
     obstacle: Option<Refusal>,
+    /// What the gateway has announced.
+    features: Features,
     /// A subscribe frame with a start position was sent. Its outcome may be unknown.
     start_sent: bool,
     start_confirmed: bool,
@@ -380,6 +400,7 @@ impl Consumer {
             has_settled: false,
             state: SubscriptionState::Disconnected,
             obstacle: None,
+            features: Features::default(),
             start_sent: false,
             start_confirmed: false,
             has_joined: false,
@@ -467,21 +488,55 @@ impl Consumer {
     pub fn lease(&self, handout: Handout) -> Option<LeaseTimes> {
         let message = self.held.get(&handout.id)?;
         let is_ours = message.handed_as == handout.attempt && !message.stage.is_release();
-        let end = message.expires_at;
-        let certain_until = end.min(message.confirmed_at + CERTAIN_FOR);
-        is_ours.then_some(LeaseTimes { certain_until, end })
+        is_ours.then(|| {
+            let mut times = LeaseTimes::ending_at(message.expires_at, self.lease);
+            if let Some(window_end) = message.window_end {
+                let window = LeaseTimes::ending_at(window_end, RECLAIM_WINDOW);
+                times.certain_until = times.certain_until.min(window.certain_until);
+                times.deadline = times.deadline.min(window.deadline);
+            }
+            times
+        })
     }
 
-    /// Keeps the lease of a handout certain until the application settles it. If leases are
-    /// extended, it also keeps nearly its whole length ahead.
+    /// See [`Message::window_end`], for a lease that the present gateway has had at `time`.
+    fn window_end(&self, time: Instant) -> Option<Instant> {
+        (!self.features.has(Features::PROOF_OF_DEATH)).then(|| time + RECLAIM_WINDOW)
+    }
+
+    /// Notes that the application works on a handout. If leases are extended, its lease keeps
+    /// nearly its whole length ahead, until the application settles it.
     ///
     /// Cost: one request to the leader twice a second, for all such leases together.
     pub fn follow(&mut self, handout: Handout) {
-        self.held.update(handout.ids(), |_, message| {
+        self.held.update(handout.ids(), |ids, message| {
+            if message.handed_as != handout.attempt {
+                return;
+            }
             message.is_followed = true;
-            let due = message.confirmed_at + CONFIRM_PAUSE;
+            if !std::mem::replace(&mut message.is_begun, true) {
+                let begun = Handout { id: ids.start, count: count_of(&ids) as u32, ..handout };
+                self.begun.push_back((Instant(0), begun));
+            }
+            let due = message.arrived_at + CONFIRM_PAUSE;
             self.next_confirmation = Some(self.next_confirmation.map_or(due, |at| at.min(due)));
         });
+    }
+
+    /// Notes that the machine was suspended for `time`, which its clock has not counted. The
+    /// cluster has.
+    pub fn machine_slept(&mut self, time: Duration) {
+        self.held.update_all(|_, message| {
+            message.expires_at = message.expires_at - time;
+            message.window_end = message.window_end.map(|end| end - time);
+        });
+        for pending in self.pending_requests.values_mut() {
+            let PendingRequest::Settle(items) = pending else { continue };
+            for (sent_at, _) in items.iter_mut().filter_map(|item| item.extension.as_mut()) {
+                *sent_at = *sent_at - time;
+            }
+        }
+        self.next_extension_check = Instant(0);
     }
 
     /// Asks the leader once whether the rate of the group lets the job of a single message start
@@ -495,21 +550,34 @@ impl Consumer {
         std::mem::take(&mut self.starts)
     }
 
-    /// Handles a new connection.
-    pub fn connected(&mut self, now: Instant) {
+    /// Handles a new connection, to a node that has announced `features`.
+    pub fn connected(&mut self, now: Instant, features: Features) {
+        self.features = features;
         if self.state == SubscriptionState::Disconnected {
             self.state = SubscriptionState::Idle(now);
         }
     }
 
-    /// Writes the last frames for a connection that this living process is about to close. Without
-    /// them the node presumes that the oldest message has killed the process.
-    pub fn hang_up(&mut self, out: &mut BytesMut) {
-        if matches!(self.state, SubscriptionState::Subscribing | SubscriptionState::Active) {
-            self.report_begun(Instant(u64::MAX), out);
-            let leave = Unsubscribe { subscription: self.config.subscription, gives_back: false };
-            frame::encode(&leave, self.request(PendingRequest::Unsubscribe), out);
+    /// Writes the last frames for a connection that this living process gives up. Without them the
+    /// node takes its close for the death of the process.
+    ///
+    /// Returns until when the socket has to stay open, unless the node closes it: a reset could
+    /// overtake these frames. `None`: there are no `consumers`.
+    pub fn hang_up<'a>(
+        now: Instant,
+        consumers: impl IntoIterator<Item = &'a mut Self>,
+        out: &mut BytesMut,
+    ) -> Option<Instant> {
+        let mut open_until = None;
+        for consumer in consumers {
+            consumer.report_begun(Instant(u64::MAX), out);
+            let lease_ends = consumer.runs().map(|message| message.expires_at);
+            open_until = open_until.max(Some(lease_ends.fold(now + RECLAIM_WINDOW, Instant::max)));
         }
+        if open_until.is_some() {
+            frame::encode(&GoAway { reason: String::new() }, 0, out);
+        }
+        open_until
     }
 
     /// Handles the loss of the connection. Held messages stay held and are reclaimed on the next
@@ -543,8 +611,9 @@ impl Consumer {
 
     /// Declares that the application runs up to `slots` jobs at a time, any of which may crash it.
     ///
-    /// From now on the consumer requests one message for each free slot, instead of prefetching. It
-    /// reports each message as begun at once, and isolates suspects. With 0 it requests no more.
+    /// From now on the consumer requests one message for each free slot, instead of prefetching,
+    /// and isolates suspects. With 0 it requests no more. A message that the application takes is
+    /// only *fetched* then. It is *begun* with [`Consumer::follow`], and reported at once.
     pub fn set_job_slots(&mut self, slots: u32) {
         self.job_slots = Some(slots);
         self.isolate_suspects();
@@ -587,7 +656,7 @@ impl Consumer {
         self.prefetch.on_wait(now);
     }
 
-    /// Notes that the application has taken messages and begins to work on them.
+    /// Notes that the application has taken messages. Without job slots it has begun them.
     ///
     /// The consumer reports this to the cluster soon, unless the message is settled before. If this
     /// process ends, only begun messages count a failed attempt.
@@ -598,7 +667,9 @@ impl Consumer {
                 message.is_untaken = false;
                 self.untaken -= count;
                 self.prefetch.on_taken(now, now.since(message.arrived_at), count);
-                self.begun.push_back((now, Handout { id: ids.start, count, ..handout }));
+                if self.job_slots.is_none() && !std::mem::replace(&mut message.is_begun, true) {
+                    self.begun.push_back((now, Handout { id: ids.start, count, ..handout }));
+                }
             }
         });
     }
@@ -675,7 +746,7 @@ impl Consumer {
     /// Writes the frames that can be sent now.
     pub fn pump(&mut self, now: Instant, out: &mut BytesMut) {
         match self.state {
-            SubscriptionState::Idle(at) if at <= now => self.subscribe(out),
+            SubscriptionState::Idle(at) if at <= now => self.subscribe(now, out),
             SubscriptionState::Active => {
                 self.check_extensions(now);
                 self.check_confirmations(now);
@@ -702,7 +773,7 @@ impl Consumer {
         }
     }
 
-    fn subscribe(&mut self, out: &mut BytesMut) {
+    fn subscribe(&mut self, now: Instant, out: &mut BytesMut) {
         if self.closing && self.held.is_empty() {
             self.state = SubscriptionState::Ended;
             return;
@@ -711,6 +782,9 @@ impl Consumer {
             return;
         }
         self.state = SubscriptionState::Subscribing;
+        if let Some(end) = self.window_end(now) {
+            self.held.update_all(|_, message| _ = message.window_end.get_or_insert(end));
+        }
         let start = self.config.start.filter(|_| !self.start_confirmed);
         let start_again = start.is_some() && self.start_sent;
         self.start_sent |= start.is_some();
@@ -998,11 +1072,12 @@ impl Consumer {
             term,
             bytes: earlier.as_ref().map_or(bytes / count, |it| it.bytes),
             expires_at: now + item.lease,
-            confirmed_at: now,
+            window_end: self.window_end(now),
             is_followed: false,
             stage: if self.closing { Stage::release() } else { Stage::Buffered },
             is_credited_early: earlier.is_some_and(|it| it.is_credited_early),
             is_untaken: !self.closing,
+            is_begun: false,
             is_suspect,
             arrived_at: now,
             start_within: item.start_within,
@@ -1091,7 +1166,7 @@ impl Consumer {
             message.term = terms.get(&ids.start.shard).copied().unwrap_or(message.term);
             match message.stage {
                 Stage::Settling { is_in_flight: false, .. } => self.to_settle.push_back(ids),
-                Stage::WithApplication if !message.is_untaken => {
+                Stage::WithApplication if message.is_begun => {
                     let (id, count) = (ids.start, count_of(&ids) as u32);
                     self.begun
                         .push_back((Instant(0), Handout { id, count, attempt: message.handed_as }));
@@ -1210,9 +1285,11 @@ impl Consumer {
             match (extension, &message.stage) {
                 (Some(_), _) if is_lost => self.lose_leases(its),
                 (Some((sent_at, duration)), _) if outcome == Outcome::Ok => {
-                    self.held.update(its, |_, it| {
-                        it.expires_at = it.expires_at.max(now + duration);
-                        it.confirmed_at = it.confirmed_at.max(sent_at);
+                    // The leader counts from a moment between the request and this response.
+                    let window_end = self.window_end(sent_at);
+                    self.held.update(its, |_, message| {
+                        message.expires_at = message.expires_at.max(sent_at + duration);
+                        message.window_end = window_end;
                     });
                 }
                 (None, &Stage::Settling { ticket, may_be_settled, .. })

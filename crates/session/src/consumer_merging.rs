@@ -215,7 +215,7 @@ impl MergedConsumer {
 }
 
 impl Consumer {
-    /// Number of messages that the application has begun and not settled.
+    /// Number of messages that the application has taken and not settled.
     pub(super) fn jobs(&self) -> u32 {
         let is_running = |it: &Message| it.stage == Stage::WithApplication && !it.is_untaken;
         self.held
@@ -340,7 +340,7 @@ mod tests {
         worker.wait(now);
         for subscription in 0..2 {
             let mut consumer = Consumer::new(ConsumerConfig { subscription, ..config() });
-            consumer.connected(now);
+            consumer.connected(now, Default::default());
             worker.insert(now, consumer);
         }
         let (mut begun, mut running) = (Vec::new(), None::<(Instant, MergedHandout)>);

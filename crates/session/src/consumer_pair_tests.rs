@@ -69,6 +69,7 @@ impl Group {
                 self.credit = None;
                 Some(Down::Response(*request, Done, None))
             }
+            Out::Begun(_) => None,
             Out::Handed(..) | Out::Reported(..) => unreachable!("only frames travel"),
         }
     }

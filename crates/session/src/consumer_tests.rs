@@ -60,6 +60,8 @@ enum Out {
         items: Vec<(u64, u64, u32, SettleAction)>,
     },
     Credit(u32, u64),
+    /// Offsets.
+    Begun(Vec<u64>),
     Unsubscribe {
         request: u64,
     },
@@ -74,6 +76,8 @@ struct Rig {
     now: Instant,
     /// Attempt in which the application last got each message.
     handed: BTreeMap<u64, Attempt>,
+    /// Those of the next gateway.
+    features: Features,
 }
 
 fn handout(offset: u64, attempt: Attempt) -> Handout {
@@ -103,6 +107,7 @@ impl Rig {
             session: Consumer::new(config),
             now: Instant::from_millis(1000),
             handed: BTreeMap::new(),
+            features: Features::PROOF_OF_DEATH,
         };
         rig.session.wait(rig.now);
         rig
@@ -141,7 +146,7 @@ impl Rig {
     fn step(&mut self, input: Input<'_>) -> Vec<Out> {
         let mut out = Vec::new();
         match input {
-            Input::Connect => self.session.connected(self.now),
+            Input::Connect => self.session.connected(self.now, self.features),
             Input::Disconnect => self.session.disconnected(),
             Input::Subscribed(request, term, lost) => {
                 let lost = lost.iter().map(|offset| (S, Offset(*offset))).collect();
@@ -239,6 +244,9 @@ impl Rig {
                     assert_eq!((frame.subscription, request), (40, 0));
                     Out::Credit(frame.messages, frame.bytes)
                 }
+                Frame::Begun(frame) => {
+                    Out::Begun(frame.items.iter().map(|held| held.offset.0).collect())
+                }
                 Frame::Unsubscribe(frame) => {
                     assert_eq!(frame.subscription, 40);
                     Out::Unsubscribe { request }
@@ -290,7 +298,7 @@ fn request(out: &[Out]) -> u64 {
         Out::Subscribe { request, .. }
         | Out::Settle { request, .. }
         | Out::Unsubscribe { request } => Some(*request),
-        Out::Credit(..) | Out::Handed(..) | Out::Reported(..) => None,
+        Out::Credit(..) | Out::Begun(_) | Out::Handed(..) | Out::Reported(..) => None,
     };
     let requests: Vec<u64> = out.iter().filter_map(of).collect();
     assert_eq!(requests.len(), 1, "{out:?}");
@@ -719,28 +727,93 @@ fn leases_are_extended_while_messages_are_held_but_not_while_they_are_settled() 
     assert!(ends >= LEASE * 4);
 }
 
+/// A subscription that extends leases, and whose application works on message 1.
+fn working(lease: Duration) -> (Rig, Handout) {
+    let (mut rig, job) = (Rig::extending(), handout(1, Attempt(1)));
+    rig.step(Input::DeliverAs { term: 5, lease, items: &[(1, 1)] });
+    rig.step(Input::Take);
+    rig.session.follow(job);
+    assert_eq!(rig.step(Input::Wait(Duration::ZERO)), [Out::Begun(vec![1])]);
+    (rig, job)
+}
+
+fn reconnect(rig: &mut Rig, features: Features) -> Vec<Out> {
+    rig.features = features;
+    rig.step(Input::Disconnect);
+    let subscribe = rig.step(Input::Connect);
+    rig.step(Input::Subscribed(request(&subscribe), 5, &[]))
+}
+
 #[test]
-fn a_followed_lease_is_certain_from_the_request_that_its_leader_has_granted() {
-    let (mut rig, followed) = (Rig::holding(&[1, 2]), handout(1, Attempt(1)));
-    let confirm = [(1, 5, 1, SettleAction::Extend { duration: Duration::ZERO })];
-    let (arrived_at, end) = (rig.now, rig.now + LEASE);
-    let certain_from = |at| Some(LeaseTimes { certain_until: at + CERTAIN_FOR, end });
-    rig.session.follow(followed);
+fn a_lease_counts_from_the_request_that_its_leader_has_granted() {
+    let (mut rig, job) = working(LEASE);
+    let end = |rig: &Rig| rig.session.lease(job).unwrap().end;
+    let first_end = rig.now + LEASE;
     let refused = rig.wake();
-    assert_settles(&refused, &confirm);
+    assert_settles(&refused, &[(1, 5, 1, SettleAction::Extend { duration: LEASE })]);
     rig.step(Input::Outcomes(request(&refused), &[(1, Failed, Some(Code::NotLeader))]));
-    assert_eq!(rig.session.lease(followed), certain_from(arrived_at));
+    assert_eq!(end(&rig), first_end);
 
     let (granted, sent_at) = (rig.wake(), rig.now);
     rig.step(Input::Wait(millis(300)));
     rig.step(Input::Outcomes(request(&granted), &[(1, Done, None)]));
-    assert_eq!(rig.session.lease(followed), certain_from(sent_at));
+    assert_eq!(end(&rig), sent_at + LEASE);
+}
 
-    rig.step(Input::Disconnect);
-    let subscribe = rig.step(Input::Connect);
-    assert_settles(&rig.step(Input::Subscribed(request(&subscribe), 5, &[])), &confirm);
-    rig.step(Input::Settle(1, Ack, 70));
-    assert_eq!((rig.wake(), rig.session.next_wake()), (vec![], None));
+#[test]
+fn the_margin_of_a_lease_scales_with_its_length() {
+    for (lease, margin) in [(millis(100), millis(10)), (Duration::from_hours(1), millis(2000))] {
+        let (rig, job) = working(lease);
+        let end = rig.now + lease;
+        let times = LeaseTimes { certain_until: end - margin, deadline: end - margin / 2, end };
+        assert_eq!(rig.session.lease(job), Some(times));
+    }
+}
+
+#[test]
+fn a_lease_is_certain_for_two_seconds_at_a_gateway_that_takes_any_close_for_a_death() {
+    let (mut rig, job) = working(LEASE);
+    let left = |rig: &Rig| rig.session.lease(job).unwrap().certain_until.since(rig.now);
+    reconnect(&mut rig, Features::default());
+    assert_eq!(left(&rig), millis(1800));
+
+    let out = reconnect(&mut rig, Features::PROOF_OF_DEATH);
+    assert_eq!(left(&rig), millis(1800), "the earlier gateway can still end it");
+    rig.step(Input::Outcomes(request(&out[1..]), &[(1, Done, None)]));
+    assert_eq!(left(&rig), LEASE - millis(2000));
+}
+
+#[test]
+fn a_suspend_of_the_machine_shortens_leases_and_the_extensions_that_are_under_way() {
+    let (mut rig, job) = working(LEASE);
+    let (extension, sent_at) = (rig.wake(), rig.now);
+    rig.session.machine_slept(millis(700));
+    rig.step(Input::Outcomes(request(&extension), &[(1, Done, None)]));
+    assert_eq!(rig.session.lease(job).unwrap().end, sent_at + LEASE - millis(700));
+}
+
+#[test]
+fn with_job_slots_a_message_that_is_only_fetched_is_not_reported_as_begun() {
+    let mut rig = Rig::active();
+    rig.session.set_job_slots(2);
+    rig.step(Input::Deliver(&[(1, 1), (2, 1)]));
+    rig.step(Input::Take);
+    rig.session.begin(rig.now, handout(1, Attempt(1)));
+    rig.session.begin(rig.now, handout(2, Attempt(1)));
+    assert_eq!(rig.step(Input::Wait(millis(100))), []);
+    rig.session.follow(handout(2, Attempt(1)));
+    assert_eq!(rig.step(Input::Wait(Duration::ZERO)), [Out::Begun(vec![2])]);
+    rig.session.set_job_slots(10);
+    assert_eq!(reconnect(&mut rig, Features::PROOF_OF_DEATH)[0], Out::Begun(vec![2]));
+}
+
+#[test]
+fn a_connection_that_is_given_up_stays_open_for_as_long_as_its_leases_last() {
+    let (mut rig, _) = working(LEASE);
+    let mut out = BytesMut::new();
+    assert_eq!((Consumer::hang_up(rig.now, [], &mut out), out.len()), (None, 0));
+    let open_until = Consumer::hang_up(rig.now, [&mut rig.session], &mut out);
+    assert_eq!((open_until, out[4]), (Some(rig.now + LEASE), frame::FrameKind::GoAway as u8));
 }
 
 #[test]
@@ -863,7 +936,7 @@ fn credit_is_returned_in_large_steps() {
         let mut rig = Rig::with(|config| {
             (config.credit_messages, config.credit_bytes) = (credit_messages, credit_bytes);
         });
-        rig.session.connected(rig.now);
+        rig.session.connected(rig.now, rig.features);
         rig.session.pump(rig.now, &mut BytesMut::new());
         rig.session
             .on_subscribed(u64::from(TAG) << 48 | 1, &Subscribed { shards: vec![], lost: vec![] });

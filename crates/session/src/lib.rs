@@ -1,5 +1,5 @@
-//! The state machines of a SwarmMQ client: producing, consuming, and choosing connections. They
-//! take decoded frames and the time, and write frames to send.
+//! The state machines of a SwarmMQ client: producing, consuming, running jobs, and choosing
+//! connections. They take decoded frames and the time, and write frames to send.
 //!
 //! No sockets or clocks, so the simulator runs the same code as the library.
 
@@ -24,3 +24,5 @@ pub mod quorum_search;
 pub mod reconnect;
 mod routes;
 mod shard_selection;
+mod start_gate;
+pub mod worker;

@@ -14,6 +14,7 @@ use swarmmq_admin::{
 use swarmmq_engine::node::{Addresses, Config, ConnectionId, Effects, Input, Node, Now};
 use swarmmq_protocol::{
     frame::FrameReader,
+    handshake::Endpoint,
     id::{ClusterId, NodeId},
     key_pair::PrivateKey,
     mac::MacKey,
@@ -183,7 +184,8 @@ impl Process {
 
     fn close(&mut self, now: Now, connection: ConnectionId) {
         if self.connections.remove(&connection).is_some() {
-            self.node.handle(now, Input::Disconnected { connection });
+            // The node knows if it has asked for that.
+            self.node.handle(now, Input::ClosedByPeer { connection, peer: Endpoint::default() });
         }
     }
 }

@@ -351,8 +351,14 @@ fn proves_root(dev: &Dev, choose: impl Fn([u8; 32]) -> [u8; 32]) -> bool {
     }
     let exported = tls.conn.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", None);
     let (binding, mut out) = (ChannelBinding(choose(exported.unwrap())), BytesMut::new());
-    let mut handshake =
-        ClientHandshake::begin(keyring(dev).credential(), Purpose::All, binding, [7; 32], &mut out);
+    let mut handshake = ClientHandshake::begin(
+        keyring(dev).credential(),
+        Purpose::All,
+        binding,
+        [7; 32],
+        None,
+        &mut out,
+    );
     let (mut reader, mut bytes) = (FrameReader::new(), [0; 4096]);
     loop {
         tls.write_all(&out.split()).unwrap();

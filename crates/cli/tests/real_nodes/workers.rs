@@ -49,11 +49,7 @@ fn send(dev: &Dev, programs: &[String]) {
 
 /// Sends every combination of trap and hang, and starts a worker that runs all of them at once.
 fn hanging_worker(dev: &Dev, options: &[&str]) -> (Running, usize) {
-    worker_with(dev, &HANGS, options)
-}
-
-fn worker_with(dev: &Dev, hangs: &[&str], options: &[&str]) -> (Running, usize) {
-    let with = |trap| hangs.iter().map(move |hang| format!("{trap}; {hang}"));
+    let with = |trap| HANGS.iter().map(move |hang| format!("{trap}; {hang}"));
     let programs: Vec<String> = TRAPS.iter().flat_map(with).collect();
     send(dev, &programs);
     let count = programs.len().to_string();
@@ -75,7 +71,7 @@ fn running(dev: &Dev) -> usize {
     count_by_state(dev, |stat| !stat.contains(") Z "))
 }
 
-fn suspended(dev: &Dev) -> usize {
+fn halted(dev: &Dev) -> usize {
     count_by_state(dev, |stat| stat.contains(") T "))
 }
 
@@ -202,7 +198,11 @@ fn a_missing_command_counts_no_failure() {
         assert_eq!(attempts(&dev, count), vec![1; count]);
     }
     send(&dev, &["a".to_owned()]);
-    fails(&dev.run(&["recv", "jobs", "--exec", "./missing"]), 2, &["`|| exit 1`"]);
+    fails(
+        &dev.run(&["recv", "jobs", "--exec", "./missing", "--job-timeout", "900ms"]),
+        2,
+        &["`|| exit 1`"],
+    );
     exits(&dev.run(&["recv", "jobs", "-n", "1", "--exec", "./missing || exit 1"]), 1);
 }
 
@@ -234,31 +234,75 @@ fn the_job_of_a_frozen_worker_has_ended_when_the_next_attempt_begins() {
     assert_eq!(fs::metadata(dev.path("ticks")).unwrap().len(), seen);
 }
 
-/// The lease is longer than the test's patience.
-#[test]
-fn a_worker_that_is_cut_off_has_suspended_its_job_when_the_next_attempt_begins() {
-    for is_frozen in [false, true] {
-        let dev = start(&["--lease", "10m"]);
-        let relay = Relay::to(dev.node("client"));
-        // Otherwise the worker learns another way to the node.
-        let config = fs::read_to_string(dev.node("config")).unwrap();
-        let advertised = format!("[advertise]\nclient = \"{}\"\n", relay.address);
-        fs::write(dev.node("config"), config + &advertised).unwrap();
-        dev.crash_and_start();
-        let keyring = dev.cluster()["keyring"].as_str().unwrap().to_owned();
-        let worker = ticking_worker(&dev, &["--servers", &relay.address, "--keyring", &keyring]);
-        if is_frozen {
-            signal(worker.pid(), Signal::STOP);
-        }
-        relay.cut();
-        let next = ["recv", "jobs", "-n", "1", "--timeout", "60s", "--exec", "wc -c <ticks >seen"];
-        ok(&dev.run(&next));
-        let seen: u64 = fs::read_to_string(dev.path("seen")).unwrap().trim().parse().unwrap();
-        assert_eq!((fs::metadata(dev.path("ticks")).unwrap().len(), suspended(&dev)), (seen, 1));
-    }
+/// Starts a ticking worker that reaches the node only through a proxy.
+fn worker_behind_a_proxy(dev: &Dev) -> (Running, Relay) {
+    let relay = Relay::to(dev.node("client"));
+    // Otherwise the worker learns another way to the node.
+    let config = fs::read_to_string(dev.node("config")).unwrap();
+    let advertised = format!("[advertise]\nclient = \"{}\"\n", relay.address);
+    fs::write(dev.node("config"), config + &advertised).unwrap();
+    dev.crash_and_start();
+    let keyring = dev.cluster()["keyring"].as_str().unwrap().to_owned();
+    (ticking_worker(dev, &["--servers", &relay.address, "--keyring", &keyring]), relay)
 }
 
-/// Regression test: the job ran on unguarded, or stayed suspended for ever.
+/// Checks that another worker gets nothing, for longer than it takes to notice a dead one.
+fn assert_job_is_kept(dev: &Dev) {
+    let rival = dev.run(&["recv", "jobs", "--timeout", "5s"]);
+    assert_eq!((rival.status.code(), &rival.stdout[..]), (Some(0), &b""[..]));
+    assert_eq!((running(dev), halted(dev), pids(dev).len()), (1, 0, 1));
+}
+
+#[test]
+fn the_job_of_a_worker_that_is_cut_off_has_ended_when_the_next_attempt_begins() {
+    let dev = start(&["--lease", "8s"]);
+    let (_worker, relay) = worker_behind_a_proxy(&dev);
+    relay.cut();
+    ok(&dev.run(&["recv", "jobs", "-n", "1", "--timeout", "60s", "--exec", "wc -c <ticks >seen"]));
+    until("the job has ended", LONG, || running(&dev) == 0);
+    let seen: u64 = fs::read_to_string(dev.path("seen")).unwrap().trim().parse().unwrap();
+    assert_eq!(fs::metadata(dev.path("ticks")).unwrap().len(), seen);
+}
+
+#[test]
+fn a_job_runs_on_and_keeps_its_lease_when_its_proxy_fails() {
+    let dev = start(&["--lease", "10m"]);
+    let (_worker, relay) = worker_behind_a_proxy(&dev);
+    relay.cut();
+    assert_job_is_kept(&dev);
+}
+
+/// The lease is longer than the test's patience.
+#[test]
+fn the_job_of_a_killed_worker_returns_without_waiting_for_its_lease() {
+    let dev = start(&["--lease", "10m"]);
+    let worker = ticking_worker(&dev, &[]);
+    signal(worker.pid(), Signal::KILL);
+    assert_eq!(attempts(&dev, 1), [2]);
+}
+
+/// Promise P2. The worker gives its connection up after 10 s, which the node sees only later.
+#[test]
+fn a_job_runs_on_while_its_node_is_frozen_or_restarts() {
+    let dev = start(&["--lease", "10m"]);
+    let worker = ticking_worker(&dev, &[]);
+    let sockets = || {
+        let all = fs::read_dir(format!("/proc/{}/fd", worker.pid())).unwrap().flatten();
+        let targets = all.flat_map(|entry| fs::read_link(entry.path()));
+        targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count()
+    };
+    let before = sockets();
+    signal(dev.pid(), Signal::STOP);
+    until("the worker tries another connection", LONG, || sockets() > before);
+    // The node then has only the last frames of the old connection.
+    signal(worker.pid(), Signal::STOP);
+    signal(dev.pid(), Signal::CONT);
+    assert_job_is_kept(&dev);
+    signal(worker.pid(), Signal::CONT);
+    dev.crash_and_start();
+    assert_job_is_kept(&dev);
+}
+
 #[test]
 fn a_worker_whose_guard_is_killed_stops_its_job_and_counts_no_failure() {
     let dev = start(&["--lease", "10m"]);
@@ -269,13 +313,10 @@ fn a_worker_whose_guard_is_killed_stops_its_job_and_counts_no_failure() {
 }
 
 #[test]
-fn a_suspended_job_ends_when_its_guard_is_killed() {
+fn a_job_ends_when_its_guard_is_killed_during_an_outage() {
     let dev = start(&["--lease", "10m"]);
     let mut worker = ticking_worker(&dev, &[]);
-    // A guard that is only stopped continues.
-    signal(children(&worker)[0], Signal::STOP);
     signal(dev.pid(), Signal::KILL);
-    until("the job is suspended", LONG, || suspended(&dev) == 1);
     signal(children(&worker)[0], Signal::KILL);
     until("the job has ended", LONG, || running(&dev) == 0);
     until("its exit", Duration::from_secs(25), || worker.0.try_wait().unwrap().is_some());
@@ -316,19 +357,6 @@ fn a_worker_that_is_stopped_during_an_outage_soon_exits() {
     signal(worker.pid(), Signal::TERM);
     until("its exit", Duration::from_secs(25), || worker.0.try_wait().unwrap().is_some());
     assert_eq!(running(&dev), 0);
-}
-
-/// Promise P2.
-#[test]
-fn jobs_are_suspended_during_an_outage_and_continue_after_it() {
-    let dev = start(&["--lease", "10m"]);
-    // The last one has stopped itself, and would end when it continues.
-    let (_worker, count) = worker_with(&dev, &HANGS[..6], &[]);
-    signal(dev.pid(), Signal::STOP);
-    until("all jobs are suspended", LONG, || suspended(&dev) == count);
-    dev.crash_and_start();
-    until("all jobs continue", LONG, || suspended(&dev) == 0);
-    assert_eq!((running(&dev), pids(&dev).len(), results(&dev)), (count, count, vec![]));
 }
 
 /// The lease is longer than the test's patience, and `recv` gives up only after 10 s.

@@ -17,6 +17,7 @@ use bytes::BytesMut;
 use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
     error::Code,
+    extension::Features,
     frame::{
         self, Deliver, LeaseLost, Response, SettleAction, Settled, Subscribed, SubscriptionEnded,
         Unsubscribe,
@@ -30,17 +31,18 @@ use swarmmq_session::consumer::{
     self, ConsumerConfig, Delivery, MergedConsumer, MergedHandout as Handout, SettleResolution,
     SettleResult,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
-use super::tags::Tags;
+use super::{
+    followed_leases::{FollowedLeases, SLEEP_CHECK_PAUSE},
+    tags::Tags,
+};
 use crate::{
-    Error, Lease, Seen, SettleError, SubscribeOptions, Unopened,
-    clock::Clock,
-    commands::OUTBOX_MESSAGES,
-    commands::{Handed, SettleReply, Settlement, Subscription, respond},
+    Error, Seen, SettleError, SubscribeOptions, Unopened,
+    clock::{Clock, SleepMeter},
+    commands::{Follower, Handed, OUTBOX_MESSAGES, SettleReply, Settlement, Subscription, respond},
     error::during,
     handover::Tickets,
-    lease::Times,
     outbox::OutboxTracker,
 };
 
@@ -76,14 +78,11 @@ struct State {
     outbox: mpsc::UnboundedSender<Vec<Handed>>,
     outboxed: OutboxTracker,
     end: oneshot::Sender<Error>,
-    joined: Option<(Instant, oneshot::Sender<Result<(), Error>>)>,
+    joined: Option<(Instant, oneshot::Sender<Result<Clock, Error>>)>,
     /// Settlements without a result, with their deadlines. All have the same timeout, so the first
     /// one expires first.
     waiting: Tickets<Settlement, (), Instant>,
-    /// Leases that the program follows, with what it knows of them.
-    watched: Vec<(Handout, watch::Sender<Times>)>,
-    /// Jobs that wait for the response to their start.
-    starting: Vec<(Handout, oneshot::Sender<()>)>,
+    followed: FollowedLeases,
     closing_until: Option<Instant>,
     done: Vec<oneshot::Sender<()>>,
 }
@@ -94,13 +93,13 @@ pub(super) struct Consumers {
     clock: Clock,
     keys: Opening,
     close_timeout: Duration,
-    connected: bool,
+    /// What the gateway has announced. `None`: there is no connection.
+    gateway: Option<Features>,
+    sleep: SleepMeter,
     states: BTreeMap<u64, State>,
     /// Subscriptions that ended here but not yet at the node.
     unsubscribes: Vec<u64>,
     settlements: Vec<SettleResolution>,
-    /// Leases that the program wants to follow, with the numbers of their consumers.
-    new_watches: Vec<(u64, Handout, oneshot::Sender<Lease>)>,
 }
 
 impl Consumers {
@@ -115,11 +114,11 @@ impl Consumers {
             },
             close_timeout,
             outage: None,
-            connected: false,
+            gateway: None,
+            sleep: SleepMeter::start(),
             states: BTreeMap::new(),
             unsubscribes: Vec::new(),
             settlements: Vec::new(),
-            new_watches: Vec::new(),
         }
     }
 
@@ -140,10 +139,10 @@ impl Consumers {
         self.keys.missing.keys().copied()
     }
 
-    pub(super) fn connected(&mut self) {
-        self.connected = true;
+    pub(super) fn connected(&mut self, features: Features) {
+        self.gateway = Some(features);
         let now = self.clock.now();
-        self.sessions().for_each(|session| session.connected(now));
+        self.sessions().for_each(|session| session.connected(now, features));
     }
 
     fn sessions(&mut self) -> impl Iterator<Item = &mut consumer::Consumer> {
@@ -154,12 +153,13 @@ impl Consumers {
         self.states.get_mut(&number)?.sessions.get_mut(subscription)
     }
 
-    /// Writes the last frames for a connection that the client gives up.
-    pub(super) fn hang_up(&mut self, out: &mut BytesMut) {
+    /// As [`consumer::Consumer::hang_up`].
+    pub(super) fn hang_up(&mut self, out: &mut BytesMut) -> Option<Instant> {
+        let now = self.clock.now();
         for state in self.states.values_mut() {
-            state.outboxed.poll(self.clock.now(), &mut state.sessions);
-            state.sessions.iter_mut().for_each(|session| session.hang_up(out));
+            state.outboxed.poll(now, &mut state.sessions);
         }
+        consumer::Consumer::hang_up(now, self.sessions(), out)
     }
 
     /// The subscriptions that each consumer of wildcards may have, and how many the connection has
@@ -176,7 +176,7 @@ impl Consumers {
     }
 
     pub(super) fn disconnected(&mut self) {
-        self.connected = false;
+        self.gateway = None;
         self.unsubscribes.clear();
         self.sessions().for_each(consumer::Consumer::disconnected);
     }
@@ -215,8 +215,7 @@ impl Consumers {
             end: subscription.end,
             joined: Some((self.clock.of(until), subscription.joined)),
             waiting: Tickets::default(),
-            watched: Vec::new(),
-            starting: Vec::new(),
+            followed: FollowedLeases::default(),
             closing_until: None,
             done: Vec::new(),
         };
@@ -239,8 +238,8 @@ impl Consumers {
                 return state.close(now + self.close_timeout);
             };
             let mut session = state.new_session(tag, address);
-            if self.connected {
-                session.connected(now);
+            if let Some(features) = self.gateway {
+                session.connected(now, features);
             }
             state.sessions.insert(now, session);
         }
@@ -265,40 +264,24 @@ impl Consumers {
         }
     }
 
-    /// Notes that the program wants to follow a lease. [`Consumers::start_watches`] replies.
-    pub(super) fn watch_lease(
-        &mut self,
-        number: u64,
-        handout: Handout,
-        reply: oneshot::Sender<Lease>,
-    ) {
-        if let Some(session) = self.session(number, handout.0) {
-            session.follow(handout.1);
-        }
-        self.new_watches.push((number, handout, reply));
-    }
-
-    /// Hands out the leases that the program wants to follow. Drops the replies for ended ones.
-    ///
-    /// Call it after writing the output. A job starts when it has its lease, and may crash the
-    /// process at once. The report that it has begun must have left by then.
-    pub(super) fn start_watches(&mut self) {
-        for (number, handout, reply) in self.new_watches.drain(..) {
-            let Some(state) = self.states.get_mut(&number) else { continue };
-            let Some(times) = lease_times(&state.sessions, handout, self.clock) else { continue };
-            let (sender, times) = watch::channel(times);
-            if reply.send(Lease { times }).is_ok() {
-                state.watched.push((handout, sender));
-            }
+    /// As [`FollowedLeases::add`].
+    pub(super) fn follow_lease(&mut self, number: u64, handout: Handout, follower: Follower) {
+        if let Some(state) = self.states.get_mut(&number) {
+            state.followed.add(&mut state.sessions, handout, follower);
         }
     }
 
-    /// Asks whether a job may start now. Replies if so, and drops the reply if not.
-    pub(super) fn request_start(&mut self, number: u64, job: Handout, reply: oneshot::Sender<()>) {
-        let Some(state) = self.states.get_mut(&number) else { return };
-        if let Some(session) = state.sessions.get_mut(job.0) {
+    /// As [`FollowedLeases::report_new`].
+    pub(super) fn report_new_leases(&mut self) {
+        for state in self.states.values_mut() {
+            state.followed.report_new(&state.sessions, self.clock);
+        }
+    }
+
+    /// Asks whether a job may start now.
+    pub(super) fn request_start(&mut self, number: u64, job: Handout) {
+        if let Some(session) = self.session(number, job.0) {
             session.request_start(job.1);
-            state.starting.push((job, reply));
         }
     }
 
@@ -438,10 +421,12 @@ impl Consumers {
     /// too.
     pub(super) fn notify(&mut self, tags: &mut Tags) {
         let now = self.clock.now();
+        if let Some(time) = self.sleep.take() {
+            self.sessions().for_each(|session| session.machine_slept(time));
+        }
         let mut over = Vec::new();
         for (number, state) in &mut self.states {
-            state.report_leases(self.clock);
-            state.report_starts();
+            state.followed.report_changes(&mut state.sessions, self.clock);
             state.sessions.iter_mut().for_each(|it| it.take_resolutions(&mut self.settlements));
             for SettleResolution { ticket, count, result } in self.settlements.drain(..) {
                 state.waiting.redeem(ticket..ticket + count, |it, _, _| it.respond(end(result)));
@@ -452,7 +437,7 @@ impl Consumers {
             state.drop_closed(tags, now + self.close_timeout);
             if let Some((until, joined)) = state.joined.take() {
                 if state.closing_until.is_none() && state.sessions.iter().all(|it| it.is_active()) {
-                    respond(joined, Ok(()));
+                    respond(joined, Ok(self.clock));
                 } else if until <= now {
                     let message = during(self.outage.as_deref(), "no answer in time");
                     let message = format!("{message}; a new group may have been made");
@@ -473,7 +458,7 @@ impl Consumers {
             let Some(state) = self.states.remove(&number) else { continue };
             for tag in state.sessions.iter().map(|session| session.subscription().into()) {
                 tags.release(tag);
-                self.unsubscribes.extend(self.connected.then_some(tag));
+                self.unsubscribes.extend(self.gateway.map(|_| tag));
             }
             state.finish();
         }
@@ -486,9 +471,11 @@ impl Consumers {
             let joined = state.joined.as_ref().map(|(until, _)| *until);
             let sessions = state.sessions.iter().filter_map(consumer::Consumer::next_wake);
             let session =
-                sessions.chain(state.sessions.next_wake()).min().filter(|_| self.connected);
+                sessions.chain(state.sessions.next_wake()).min().filter(|_| self.gateway.is_some());
             let stuck = state.stuck.as_ref().map(|(_, since)| *since + KEYS_TIME_MAX);
-            [settlement, joined, session, state.closing_until, stuck, state.outboxed.next_poll()]
+            let sleep = (!state.followed.is_empty()).then(|| self.clock.now() + SLEEP_CHECK_PAUSE);
+            let outbox = state.outboxed.next_poll();
+            [settlement, joined, session, state.closing_until, stuck, sleep, outbox]
         });
         let unsubscribe = self.unsubscribes.first().map(|_| Instant(0));
         wakes.chain([unsubscribe]).flatten().min()
@@ -502,11 +489,6 @@ impl Consumers {
 
 fn tag_of(request: u64) -> u32 {
     (request >> 48) as u32
-}
-
-fn lease_times(sessions: &MergedConsumer, handout: Handout, clock: Clock) -> Option<Times> {
-    let consumer::LeaseTimes { certain_until, end } = sessions.get(handout.0)?.lease(handout.1)?;
-    Some(Times { certain_until: clock.at(certain_until), end: clock.at(end) })
 }
 
 impl State {
@@ -603,31 +585,6 @@ impl State {
         if self.refusal.is_some() && self.closing_until.is_none() {
             self.close(close_until);
         }
-    }
-
-    /// Reports extended and ended leases to the program.
-    fn report_leases(&mut self, clock: Clock) {
-        self.watched.retain(|(handout, sender)| {
-            let Some(times) = lease_times(&self.sessions, *handout, clock) else { return false };
-            sender.send_if_modified(|known| std::mem::replace(known, times) != times);
-            !sender.is_closed()
-        });
-    }
-
-    /// Reports the responses to starts, and refuses those whose leases have ended.
-    fn report_starts(&mut self) {
-        for session in self.sessions.iter_mut() {
-            for (handout, is_granted) in session.take_starts() {
-                let job = (session.subscription(), handout);
-                let requested = self.starting.extract_if(.., |(of, _)| *of == job).next();
-                if let Some((_, reply)) = requested.filter(|_| is_granted) {
-                    // The program may have stopped waiting.
-                    let _dropped = reply.send(()).is_err();
-                }
-            }
-        }
-        let is_held = |job: Handout| self.sessions.get(job.0).and_then(|it| it.lease(job.1));
-        self.starting.retain(|(job, _)| is_held(*job).is_some());
     }
 
     /// Ends the program's pending calls with what is certain about them.

@@ -10,6 +10,7 @@ mod background_attempt;
 mod backlogs;
 mod consumers;
 mod direct;
+mod followed_leases;
 mod gateway_selection;
 mod keyring;
 mod other_cluster;
@@ -136,10 +137,7 @@ impl Driver {
             let (mut connection, ready) = *gateway;
             self.connected(&connection, &ready);
             let served = self.serve(&mut connection).await;
-            self.consumers.hang_up(&mut connection.out);
-            // Often the connection is broken, which is why it ends.
-            let _is_broken = connection.write().is_err();
-            drop(connection);
+            self.hang_up(connection);
             self.failover.cancel();
             self.quorum_attempt.cancel();
             self.quorum_search = QuorumSearch::default();
@@ -154,6 +152,17 @@ impl Driver {
         self.reconnect.on_disconnected(self.clock.now());
         self.states.set(ConnectionState::Disconnected);
         self.report_connected()
+    }
+
+    /// Gives a gateway connection up, so that its node does not take that for a death.
+    fn hang_up(&mut self, mut connection: Connection) {
+        let open_until = self.consumers.hang_up(&mut connection.out);
+        // Often the connection is broken, which is why it ends.
+        if connection.write().is_ok()
+            && let Some(until) = open_until
+        {
+            tokio::spawn(connection.linger(self.clock.at(until)));
+        }
     }
 
     /// Reports why there is no first connection.
@@ -190,7 +199,7 @@ impl Driver {
         self.producers.latency_reports = LatencyReports::new(self.clock.now());
         self.producers.welcomed(welcome.server_time);
         self.producers.connected(Via::Gateway, window);
-        self.consumers.connected();
+        self.consumers.connected(ready.features);
         self.keyring.connected();
     }
 
@@ -210,7 +219,7 @@ impl Driver {
             self.requests.expire(self.clock.now());
             self.pump_producers(&mut discarded);
             self.notify_consumers();
-            self.consumers.start_watches();
+            self.consumers.report_new_leases();
             if self.closed(false) {
                 return None;
             }
@@ -257,7 +266,7 @@ impl Driver {
             if connection.write().is_err() {
                 return Served::Broken;
             }
-            sends.then(|| self.consumers.start_watches());
+            sends.then(|| self.consumers.report_new_leases());
             // A node that does not read must not keep the program from ending.
             let is_flushed = !connection.has_output() && !self.direct.has_output();
             if self.closed(true) && (self.is_late() || is_flushed) {
@@ -538,11 +547,11 @@ impl Driver {
             Command::Taken => {}
             Command::Wait(number) => self.consumers.wait(number),
             Command::JobSlots { number, slots } => self.consumers.set_job_slots(number, slots),
-            Command::WatchLease { number, handout, reply } => {
-                self.consumers.watch_lease(number, handout, reply)
+            Command::FollowLease { number, handout, follower } => {
+                self.consumers.follow_lease(number, handout, follower)
             }
-            Command::StartJob { number, handout, reply } => {
-                self.consumers.request_start(number, handout, reply)
+            Command::RequestStart { number, handout } => {
+                self.consumers.request_start(number, handout)
             }
             Command::CloseConsumer { number, done } => self.consumers.close(number, done),
             Command::Request(request, until) => self.requests.submit(request, self.clock.of(until)),
@@ -718,8 +727,8 @@ impl Driver {
                 | Command::Taken
                 | Command::Wait(_)
                 | Command::JobSlots { .. }
-                | Command::WatchLease { .. }
-                | Command::StartJob { .. }
+                | Command::FollowLease { .. }
+                | Command::RequestStart { .. }
                 | Command::KeyringState(_)
                 | Command::CloseConsumer { .. }
                 | Command::Close { .. } => {}

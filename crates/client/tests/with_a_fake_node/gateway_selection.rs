@@ -3,11 +3,7 @@
 
 use swarmmq_admin::frame::Frame;
 use swarmmq_client::{Consumer, SubscribeOptions, SwarmMq, Zone};
-use swarmmq_protocol::{
-    error::Outcome,
-    frame::{Leaders, Unsubscribe},
-    id::NodeId,
-};
+use swarmmq_protocol::{error::Outcome, frame::Leaders, id::NodeId};
 
 use super::fake::{FakeNode, Peer, SHARDS, messages, soon};
 
@@ -33,11 +29,9 @@ async fn send_leaders(peer: &mut Peer, gateway: &FakeNode, leader: &FakeNode, le
     peer.send(0, &leaders).await;
 }
 
-/// The client says that it lives on, keeps its leases, and closes the connection.
-async fn expect_hang_up(peer: &mut Peer, subscription: u32) {
-    let leave = Frame::Unsubscribe(Unsubscribe { subscription, gives_back: false });
-    assert_eq!(peer.next().await.map(|(_, frame)| frame), Some(leave));
-    assert!(peer.next().await.is_none(), "the old gateway connection is closed");
+/// The client says that it lives on, and leaves the closing to the node.
+async fn expect_hang_up(mut peer: Peer) {
+    assert!(matches!(peer.next().await, Some((0, Frame::GoAway(_)))));
 }
 
 #[tokio::test]
@@ -48,7 +42,7 @@ async fn the_gateway_moves_to_the_leader_of_the_consumed_shards() {
     let mut there = leader.accept().await;
     let again = there.subscribe(&[]).await;
     assert_eq!((again.subscription, again.held.len(), again.start), (subscription, 0, None));
-    expect_hang_up(&mut peer, subscription).await;
+    expect_hang_up(peer).await;
     there.deliver(subscription, messages([0])).await;
     assert_eq!(soon(consumer.next()).await.unwrap().unwrap().body[..], 0u64.to_be_bytes());
     assert!(there.watched(), "it requests the leaders from its new gateway");
@@ -69,7 +63,7 @@ async fn the_gateway_does_not_move_while_a_consumer_holds_messages() {
     peer.settled(request, &[(Outcome::Ok, None)]).await;
     assert_eq!(soon(ack).await, Ok(()));
     there.subscribe(&[]).await;
-    expect_hang_up(&mut peer, subscription).await;
+    expect_hang_up(peer).await;
     drop(client);
 }
 

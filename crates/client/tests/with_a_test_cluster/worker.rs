@@ -77,7 +77,7 @@ async fn each_ending_of_a_handler_settles_its_message_and_no_reason_quotes_a_bod
     let expected = [
         ("dead", "no order"),
         ("error", "2 failed attempts, the last: the handler returned &str"),
-        ("hang", "2 failed attempts, the last: timed out after 5s"),
+        ("hang", "2 failed attempts, the last: timed out after 5 s"),
         ("panic", "2 failed attempts, the last: the handler panicked"),
         ("retry", "2 failed attempts, the last: no stock"),
     ];
@@ -158,33 +158,29 @@ async fn a_job_is_cancelled_before_its_lease_runs_out_in_an_outage_and_the_worke
     soon(working).await.unwrap().unwrap();
 }
 
-/// A worker cannot tell an outage from a closed connection, after which another one gets the job.
 #[tokio::test(start_paused = true)]
-async fn a_job_and_its_timeout_are_suspended_during_an_outage_and_continue_after_it() {
+async fn a_job_runs_once_and_without_a_pause_through_an_outage() {
     let (cluster, client) = cluster_with(AddressOptions::default(), &["a"]).await;
     let (sender, steps) = tokio::sync::watch::channel((0, 0));
     let worker = subscribe(&client).await.run(1, move |job| {
         let sender = sender.clone();
         async move {
-            let mut clock = tokio::time::interval(Duration::from_millis(100));
-            clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            for _ in 0..80 {
-                clock.tick().await;
+            for _ in 0..200 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
                 sender.send_modify(|it| *it = (it.0 + 1, job.attempt));
             }
             Ok(())
         }
     });
-    let working = tokio::spawn(worker.job_timeout(seconds(9)).until(cluster.settled(JOBS)));
+    let working = tokio::spawn(worker.until(cluster.settled(JOBS)));
     cluster.advance(seconds(3)).await;
-    let before = steps.borrow().0;
-    assert!(before >= 29, "it runs while the cluster confirms its lease: {before}");
     cluster.stop().await;
-    cluster.advance(seconds(12)).await;
-    assert!(steps.borrow().0 - before < 20, "{before}, {:?}", *steps.borrow());
+    let before = steps.borrow().0;
+    cluster.advance(seconds(10)).await;
+    assert!(steps.borrow().0 - before >= 98, "{before}, {:?}", *steps.borrow());
     cluster.restart().await;
     soon(working).await.unwrap().unwrap();
-    assert_eq!(*steps.borrow(), (80, 1));
+    assert_eq!(*steps.borrow(), (200, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,20 +11,25 @@ use swarmmq_protocol::{
         self, Availability, Body, CloseLane, FrameError, FrameHeader, FrameKind, GoAway, OpenLane,
         Pong, Publish, Refused, Response as Reply, Skip,
     },
-    handshake::{self, ChannelBinding, HandshakeError, ServerHandshake},
+    handshake::{self, ChannelBinding, Endpoint, HandshakeError, ServerHandshake},
     id::{Address, ShardId},
     key_pair::PublicKey,
     limits::{PLAINTEXT_BYTES_DEFAULT, sealed_bytes_max},
     principal::{PrincipalName, Source},
 };
 
-use swarmmq_queues::{bug::Bug, event::Event, outcome::Outcome, producers::Opening};
+use swarmmq_queues::{
+    bug::{Bug, Bugs},
+    event::Event,
+    outcome::Outcome,
+    producers::Opening,
+};
 use swarmmq_replica::shard::{Response, delivery::SubscriberId};
 
 use super::{
     Clients,
     quotas::{REQUESTS_PER_SECOND, Sessions},
-    subscriptions::{Closer, Leaving},
+    subscriptions::{Closure, Leaving},
 };
 use crate::{
     budget::{Account, Budget, Reservation},
@@ -102,6 +107,9 @@ pub(crate) struct Connection {
     pub(crate) closing: bool,
     /// The client, or its task, that has opened it.
     pub(super) task: handshake::TaskId,
+    /// The client's own end, as it has named it. `None`: a client of release 0.2, whose workers
+    /// expect that any close ends their leases.
+    endpoint: Option<Endpoint>,
     pub(crate) publishing: Publishing,
     /// Requests in progress that need more than one step.
     pub(crate) operations: usize,
@@ -117,6 +125,19 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn is_ready(&self) -> bool {
         matches!(self.stage, ConnectionState::Ready)
+    }
+
+    /// What its end says about the client.
+    ///
+    /// * `peer`: the other end, if that has closed it.
+    fn closure(&self, peer: Option<Endpoint>, bugs: Bugs) -> Closure {
+        let is_proven = !self.closing && peer.is_some() && peer == self.endpoint;
+        Closure {
+            counts_as_death: is_proven
+                || self.endpoint.is_none()
+                || bugs.has(Bug::TakeSilenceForDeath),
+            may_be_crash: !self.closing,
+        }
     }
 
     /// Whether the client can take every message that `frame` may bring. `Err`: why not.
@@ -208,7 +229,7 @@ impl Clients {
     }
 
     /// Refuses a frame that nodes never accept, or not at this stage, and closes. The client speaks
-    /// another protocol.
+    /// another protocol, or has sent `GoAway` so that this end closes, which proves no death.
     fn stray(&mut self, connection: ConnectionId, request: u64) {
         let message = "this frame is not for a node, or not now".to_owned();
         self.send(connection, request, &Refused { code: Code::State.number(), message });
@@ -239,6 +260,7 @@ impl Clients {
                 out: BytesMut::new(),
                 closing: false,
                 task: handshake::TaskId::default(),
+                endpoint: None,
                 publishing: Publishing::default(),
                 operations: 0,
                 pulls: BTreeMap::new(),
@@ -309,6 +331,7 @@ impl Clients {
             Ok(Some(proven)) => {
                 (state.stage, state.task) = (ConnectionState::Ready, task);
                 state.message_bytes_max = handshake.message_bytes_max();
+                state.endpoint = handshake.endpoint();
                 state.takes_slot = self.connection_slots.take(purpose);
                 state.only_administrates = purpose == handshake::Purpose::Administration;
                 let identity =
@@ -337,7 +360,13 @@ impl Clients {
         }
     }
 
-    pub(crate) fn disconnected(&mut self, cx: &mut Context, connection: ConnectionId) {
+    /// * `peer`: the other end, if that has closed the connection.
+    pub(crate) fn disconnected(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        peer: Option<Endpoint>,
+    ) {
         let Some(gone) = self.connections.remove(&connection) else { return };
         if gone.takes_slot {
             self.connection_slots.free();
@@ -345,8 +374,8 @@ impl Clients {
         if let Some(name) = gone.identity.as_ref().and_then(Identity::name) {
             self.principal_disconnected(cx, (gone.task, connection), name, &gone.sessions);
         }
-        let by = if gone.closing { Closer::Node } else { Closer::Remote };
-        self.close_subscriptions(cx, &Vec::from_iter(gone.subscriptions.into_values()), by);
+        let closure = gone.closure(peer, cx.config.bugs);
+        self.close_subscriptions(cx, &Vec::from_iter(gone.subscriptions.into_values()), closure);
         gone.pulls.into_values().for_each(|id| self.pulls.abandon(id));
         if gone.peeks > 0 {
             self.peeks.abandon(connection);

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use swarmmq_admin::format::FOURTH;
 use swarmmq_catalog::expiry::Expiring;
 use swarmmq_protocol::{
     error::{Code, Outcome},
@@ -119,7 +120,7 @@ enum Handling {
 pub(crate) enum Leaving {
     /// The connection was closed. The consumer may return, or its process has ended.
     /// `begun`: messages that it had begun, in all its subscriptions.
-    Closed { begun: usize, by: Closer },
+    Closed { begun: usize, closure: Closure },
     /// The client unsubscribed. `gives_back`: everything that it holds returns at once.
     Left { gives_back: bool },
     /// The group was removed, and its leases end with it. If they returned first, a shard that does
@@ -127,13 +128,19 @@ pub(crate) enum Leaving {
     Removed,
 }
 
-/// Who has ended a subscription without a request of its client.
+/// What it says about a consumer that its subscription has ended without its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Closer {
-    /// The other end or the network. A message may have killed the consumer.
-    Remote,
-    /// This node, which is no sign of a crash (promise P2).
-    Node,
+pub(crate) struct Closure {
+    /// Its messages return within seconds. Otherwise it may still work on them, and keeps its
+    /// leases to their end.
+    pub(crate) counts_as_death: bool,
+    /// A message may have killed it. Not so if this node has ended the subscription (promise P2).
+    pub(crate) may_be_crash: bool,
+}
+
+impl Closure {
+    /// The consumer is told that it could not join. It still has the leases that it came with.
+    const REFUSED: Self = Self { counts_as_death: false, may_be_crash: false };
 }
 
 /// One subscription of one connection.
@@ -284,7 +291,8 @@ impl Subscriber {
     /// What the leader of each shard has to know when the subscription ends.
     fn departures(&self, how: Leaving) -> impl Iterator<Item = (ShardIndex, Departure)> {
         // A process that crashes on a message at once has no time to report that it has begun it.
-        let may_have_crashed = how == Leaving::Closed { begun: 0, by: Closer::Remote };
+        let may_have_crashed =
+            matches!(how, Leaving::Closed { begun: 0, closure } if closure.may_be_crash);
         let presumed = self.perhaps_begun().filter(|_| may_have_crashed);
         let begun =
             if let Leaving::Closed { begun, .. } = how { begun } else { self.begun_count() };
@@ -644,7 +652,7 @@ impl Clients {
         if let Some(Opening { request, .. }) = subscriber.opening.take_if(|_| is_over) {
             let (connection, number) = (subscriber.connection, subscriber.number);
             let gone = why_gone(&subscriber.address, &subscriber.group, code == Code::NoSuchGroup);
-            self.close_subscriptions(cx, &[id], Closer::Node);
+            self.close_subscriptions(cx, &[id], Closure::REFUSED);
             if let Some(state) = self.connections.get_mut(&connection) {
                 state.subscriptions.remove(&number);
             }
@@ -1083,15 +1091,24 @@ impl Clients {
         }
     }
 
-    /// Ends a subscription. Messages that never reached the client are returned at once. The others
-    /// are returned at once only if the client asked for it. Otherwise they are returned unless the
-    /// consumer comes back soon.
+    /// Ends a subscription. Messages that never reached the client return at once, and so do the
+    /// others if the client asks for it. Otherwise the consumer can come back for them.
     pub(crate) fn unsubscribe(&mut self, cx: &mut Context, id: SubscriberId, how: Leaving) {
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
-        for (index, departure) in subscriber.departures(how).filter(|_| how != Leaving::Removed) {
+        for (index, departure) in subscriber.departures(how) {
+            let request = match how {
+                Leaving::Removed => continue,
+                Leaving::Left { .. } => ShardRequest::Depart(departure),
+                Leaving::Closed { closure, .. } if closure.counts_as_death => {
+                    ShardRequest::Depart(departure)
+                }
+                // A leader of release 0.2 keeps the leases too, if it hears only `Leave`.
+                Leaving::Closed { .. } if cx.shards.catalog().members.format < FOURTH => continue,
+                Leaving::Closed { .. } => ShardRequest::FallSilent(departure),
+            };
             let has_joined = subscriber.feeds[&index].has_joined;
             let purpose = if has_joined { Purpose::Departure } else { Purpose::Ignore };
-            cx.actions.request(index, ShardRequest::Depart(departure), purpose);
+            cx.actions.request(index, request, purpose);
         }
         let mut back: BTreeMap<ShardIndex, Vec<SettleItem>> = BTreeMap::new();
         for parked in subscriber.parked {
@@ -1125,7 +1142,7 @@ impl Clients {
         &mut self,
         cx: &mut Context,
         ids: &[SubscriberId],
-        by: Closer,
+        closure: Closure,
     ) {
         let mut begun: BTreeMap<ConsumerId, usize> = BTreeMap::new();
         for subscriber in ids.iter().filter_map(|id| self.subscribers.get(id)) {
@@ -1133,7 +1150,8 @@ impl Clients {
         }
         for id in ids {
             let Some(subscriber) = self.subscribers.get(id) else { continue };
-            self.unsubscribe(cx, *id, Leaving::Closed { begun: begun[&subscriber.consumer], by });
+            let begun = begun[&subscriber.consumer];
+            self.unsubscribe(cx, *id, Leaving::Closed { begun, closure });
         }
     }
 

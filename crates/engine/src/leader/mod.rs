@@ -174,6 +174,10 @@ impl Leader {
                 cx.shards.get_mut(shard).requests().depart(cx.now, &departure, ticket, &mut work);
                 self.carry_out(cx, shard, work);
             }
+            ShardRequest::FallSilent(departure) => {
+                let response = cx.shards.get_mut(shard).requests().fall_silent(cx.now, &departure);
+                self.reply(cx, requester, response);
+            }
             ShardRequest::Begun { subscriber, items } => {
                 if let Some(id) = self.consumer(cx, requester, subscriber) {
                     cx.shards.get_mut(shard).requests().begun(cx.now, id, &items);

@@ -199,10 +199,18 @@ pub enum Input {
         /// What was wrong.
         error: swarmmq_protocol::frame::FrameError,
     },
-    /// A connection has closed.
+    /// This end has closed a connection, or it has failed in a way that says nothing about the
+    /// client.
     Disconnected {
         /// The closed connection.
         connection: ConnectionId,
+    },
+    /// The other end has closed or reset a connection.
+    ClosedByPeer {
+        /// The closed connection.
+        connection: ConnectionId,
+        /// The other end, as this machine sees it.
+        peer: swarmmq_protocol::handshake::Endpoint,
     },
     /// A batch of the log is on stable storage.
     Synced {

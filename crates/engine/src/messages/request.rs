@@ -79,6 +79,9 @@ variants! {
         /// End the leases of a subscription. Unlike `Leave` it follows the shard to its next
         /// leader.
         Depart(Departure) = 31,
+        /// Like `Depart`, but the consumer may live, and keeps its leases to their end. From data
+        /// format 4 on.
+        FallSilent(Departure) = 48,
         /// The application of a consumer has begun these messages. No response.
         Begun { subscriber: u64, items: Vec<(Offset, Attempt)> } = 30,
         /// A consumer can take more. No response.
@@ -286,6 +289,15 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
         ShardRequest::Watch(WatchRequest {
             wildcard: Address::parse_any("a.>").unwrap(),
             step: swarmmq_admin::watch::WatchStep::AwaitChange(7),
+        }),
+        ShardRequest::FallSilent(Departure {
+            address: address.clone(),
+            group: group.clone(),
+            holder: Holder { consumer: ConsumerId(2), order: 7 },
+            gives_back: false,
+            begun: Vec::new(),
+            presumed: Some(Offset(8)),
+            is_shared: false,
         }),
     ]
 }

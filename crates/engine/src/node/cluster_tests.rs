@@ -366,8 +366,14 @@ impl Cluster {
             .insert(connection, (FrameReader::new(), VecDeque::new()));
         self.input(node, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
-        let mut handshake =
-            ClientHandshake::begin(credential, purpose, Default::default(), [4; 32], &mut out);
+        let mut handshake = ClientHandshake::begin(
+            credential,
+            purpose,
+            Default::default(),
+            [4; 32],
+            None,
+            &mut out,
+        );
         handshake.carry(generations);
         loop {
             self.bytes(node, connection, &mut out);

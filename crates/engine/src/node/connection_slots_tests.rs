@@ -50,6 +50,7 @@ fn operate(world: &mut World) -> ConnectionId {
     world.node.handle(world.now, Input::Connected { connection, nonce: [3; 32], source: HERE });
     let mut out = BytesMut::new();
     let (purpose, binding) = (Purpose::Administration, Default::default());
-    let handshake = ClientHandshake::begin(root_credential(), purpose, binding, [4; 32], &mut out);
+    let handshake =
+        ClientHandshake::begin(root_credential(), purpose, binding, [4; 32], None, &mut out);
     shake(world, connection, handshake, out).unwrap()
 }

@@ -1,7 +1,10 @@
 //! Tests of what consumers receive, and in which order, when others of their group crash, stall,
 //! disconnect or may not settle.
 
-use swarmmq_protocol::frame::{Begun, LeaseLost, Unsubscribe};
+use swarmmq_protocol::{
+    frame::{Begun, GoAway, LeaseLost, Unsubscribe},
+    handshake::Endpoint,
+};
 use swarmmq_queues::lease::Holder;
 use swarmmq_replica::shard::delivery::Departure;
 
@@ -447,4 +450,49 @@ fn with_order_key_a_large_credit_is_used_in_several_steps() {
         let groups = queues.flat_map(|queue| queue.groups.values());
         assert_eq!(groups.map(|group| group.leases.len()).sum::<usize>(), leased);
     }
+}
+
+const OWN: Endpoint = Endpoint([1; 8]);
+const PROXY: Endpoint = Endpoint([2; 8]);
+
+/// Seconds until the message of a consumer at [`OWN`] returns after `end`, and its failures then.
+fn returns_after(has_begun: bool, end: fn(&mut World, ConnectionId)) -> (u64, u32) {
+    let (mut world, _) = queue(1, Duration::from_secs(30));
+    let client = world.connect_from(Some(OWN));
+    world.request(client, &reporting(1, 1));
+    let items = world.deliveries(client);
+    if has_begun {
+        begin(&mut world, client, 1, &[&items[0]]);
+    }
+    end(&mut world, client);
+    world.run();
+    let other = join(&mut world, 2, 1);
+    let returned = (1..=60).find_map(|seconds| {
+        world.pass(Duration::from_secs(1));
+        Some((seconds, world.deliveries(other).first()?.failures))
+    });
+    returned.expect("no lease lasts for ever")
+}
+
+fn close(world: &mut World, connection: ConnectionId, peer: Endpoint) {
+    world.node.handle(world.now, Input::ClosedByPeer { connection, peer });
+}
+
+fn hang_up(world: &mut World, connection: ConnectionId) {
+    world.send(connection, &Frame::GoAway(GoAway { reason: String::new() }));
+    close(world, connection, OWN);
+}
+
+#[test]
+fn only_the_close_of_a_direct_connection_without_a_last_word_ends_leases_early() {
+    assert_eq!(returns_after(true, |world, client| close(world, client, OWN)), (2, 1));
+    assert_eq!(returns_after(true, |world, client| close(world, client, PROXY)), (30, 1));
+    assert_eq!(returns_after(true, kill), (30, 1));
+    assert_eq!(returns_after(true, hang_up), (30, 1));
+}
+
+#[test]
+fn a_message_that_kills_its_consumer_behind_a_proxy_before_any_report_counts_a_failure() {
+    assert_eq!(returns_after(false, |world, client| close(world, client, PROXY)), (30, 1));
+    assert_eq!(returns_after(false, hang_up), (30, 0));
 }

@@ -229,7 +229,10 @@ impl Node {
             Input::Malformed { connection, request, error } => {
                 self.clients.malformed(connection, request, &error)
             }
-            Input::Disconnected { connection } => self.clients.disconnected(cx, connection),
+            Input::Disconnected { connection } => self.clients.disconnected(cx, connection, None),
+            Input::ClosedByPeer { connection, peer } => {
+                self.clients.disconnected(cx, connection, Some(peer));
+            }
             Input::Synced { batch } => self.synced(batch),
             Input::DiskFailed { what } => self.disk_failed(&what),
             Input::Read { ticket, result } => self.read(ticket, result),

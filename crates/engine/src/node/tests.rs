@@ -17,7 +17,6 @@ use swarmmq_admin::{
     response::AdminResponse,
     roster::Roster,
 };
-use swarmmq_catalog::replicas::node_of;
 use swarmmq_protocol::{
     envelope::{Batch, RowHeader, samples},
     error::{Code, Outcome},
@@ -40,10 +39,7 @@ use swarmmq_protocol::{
 use swarmmq_replica::{
     log::{Append, Recovery, Verdict},
     shard::{Response as ShardResponse, Work, set::ShardIndex},
-    wire::{
-        handshake::PeerHello,
-        packet::{Class, Packet},
-    },
+    wire::packet::Packet,
 };
 
 use super::*;
@@ -51,7 +47,7 @@ use crate::{
     clients::is_for_node,
     messages::{
         action::OperationRequest,
-        peer::{Health, PeerMessage},
+        peer::PeerMessage,
         purpose::{Purpose, Requester},
         request::ShardRequest,
     },
@@ -315,12 +311,28 @@ impl World {
     }
 
     fn connect(&mut self) -> ConnectionId {
+        self.connect_from(None)
+    }
+
+    /// Connects a client that names its end of the connection.
+    fn connect_from(
+        &mut self,
+        endpoint: Option<swarmmq_protocol::handshake::Endpoint>,
+    ) -> ConnectionId {
         let connection = ConnectionId(self.next_connection);
         self.next_connection += 1;
         self.inboxes.insert(connection, (FrameReader::new(), VecDeque::new()));
         self.node.handle(self.now, Input::Connected { connection, nonce: [3; 32], source: HERE });
         let mut out = BytesMut::new();
-        let mut handshake = ClientHandshake::start(root_credential(), [4; 32], &mut out);
+        let (purpose, binding) = Default::default();
+        let mut handshake = ClientHandshake::begin(
+            root_credential(),
+            purpose,
+            binding,
+            [4; 32],
+            endpoint,
+            &mut out,
+        );
         while !self.node.is_authenticated(connection) {
             self.deliver_bytes(connection, &mut out);
             for (request, frame) in self.take(connection) {

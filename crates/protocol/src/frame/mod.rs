@@ -168,7 +168,8 @@ kinds! {
     Ping = 0x40;
     /// Response to `Ping`.
     Pong = 0x41;
-    /// The node is stopping. Clients connect to another one.
+    /// From a node: it is stopping, so connect to another one. From a client: it lives, and gives
+    /// this connection up.
     GoAway = 0x42;
     /// Asks for the leaders of all shards, now and after every change.
     WatchLeaders = 0x43;

@@ -166,6 +166,7 @@ fn the_handshake_matches_the_recorded_bytes() {
         Purpose::All,
         binding,
         array("client_nonce"),
+        None,
         &mut up,
     );
     let mut server = ServerHandshake::new(cluster, NodeId(3), array("server_nonce"));

@@ -7,6 +7,7 @@ a publisher stores a message in each queue that it is routed to.
 from __future__ import annotations
 
 import collections
+import functools
 import os
 import time
 from collections.abc import Callable
@@ -137,8 +138,25 @@ class Transport(virtual.Transport):
             log.warning("exclusive queues end later than their connection: %s", error)
 
 
-# A new worker then learns from the others which tasks are revoked.
+def _report_begun_tasks(request_class: Any) -> None:
+    """A worker fetches several tasks for each slot. No signal tells it when its pool takes one."""
+    on_accepted = request_class.on_accepted
+
+    @functools.wraps(on_accepted)
+    def reporting(request: Any, *arguments: Any, **options: Any) -> Any:
+        channel = request.message.channel
+        # Any other task is acknowledged now.
+        if isinstance(channel, Channel) and request.task.acks_late:
+            channel.begin_task(request.message.delivery_tag)
+        return on_accepted(request, *arguments, **options)
+
+    request_class.on_accepted = reporting
+
+
 with suppress(ImportError):
     from celery.worker.consumer.mingle import Mingle
+    from celery.worker.request import Request
 
+    # A new worker then learns from the others which tasks are revoked.
     Mingle.compatible_transports.add(Transport.driver_type)
+    _report_begun_tasks(Request)

@@ -345,12 +345,19 @@ class Channel(virtual.Channel):
         else:
             self._held[properties["delivery_tag"]] = subscription, received
             subscription.unsettled += 1
+            if subscription.has_slots and not _messages.is_task(raw):
+                received._begin().poll()
         message = self.Message(raw, channel=self)
         if message.content_encoding and not message.headers.get("compression"):
             # RabbitMQ's client does that, and leaves what is no text as it is.
             with suppress(LookupError, UnicodeError):
                 message.body = message.body.decode(message.content_encoding)
         return message
+
+    def begin_task(self, delivery_tag: int) -> None:
+        """From now on the task is to blame if this process dies. Any thread may call it."""
+        if held := self._held.get(delivery_tag):
+            block(held[1]._begin())
 
     # Settling
 

@@ -28,6 +28,8 @@ class Subscription:
         self.callback = callback
         self.on_cancel: Callable[[str], object] | None = None
         self.unsettled = 0
+        # Its messages are only fetched, until the channel begins them.
+        self.has_slots = False
         self._cluster = cluster
         self._receiving: Call[Message | None] | None = None
         self._consumer = cluster.client.subscribe(
@@ -44,6 +46,7 @@ class Subscription:
         """As in RabbitMQ, the prefetch count is that of each consumer."""
         if prefetch_count and self.callback and not self.no_ack:
             self._consumer._native.set_job_slots(prefetch_count)
+            self.has_slots = True
 
     def poll(self, mailbox: Mailbox) -> Message | None:
         while self.callback:

@@ -157,6 +157,15 @@ impl Requests<'_> {
         self.push_needed();
     }
 
+    /// Handles the end of a subscription whose consumer may live. It keeps its leases to their end.
+    pub fn fall_silent(&mut self, now: Now, departure: &Departure) -> Response {
+        if let Some(code) = self.refusal {
+            return Response::Refused(code);
+        }
+        self.delivery.fall_silent(now, self.state, departure);
+        Response::Committed(Outcome::Done)
+    }
+
     /// Lets a consumer that has departed keep its leases. Returns the event that must be committed
     /// before it is told so, if it had departed.
     pub fn reclaim(&mut self, now: Now, group: (Address, GroupName), by: Holder) -> Option<Event> {

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    io::ErrorKind,
     sync::Arc,
     time::Duration,
 };
@@ -13,7 +14,8 @@ use bytes::BytesMut;
 use mio::{Interest, Registry, Token, event::Event, unix::SourceFd};
 use swarmmq_engine::node::{ConnectionId, Input, Node, Now};
 use swarmmq_protocol::{
-    frame::FRAME_HEADER_BYTES, limits::UNAUTHENTICATED_TIME_MAX, principal::ROOT, time::Instant,
+    frame::FRAME_HEADER_BYTES, handshake::Endpoint, limits::UNAUTHENTICATED_TIME_MAX,
+    principal::ROOT, time::Instant,
 };
 use swarmmq_tls::Name;
 
@@ -54,6 +56,8 @@ pub(super) struct ClientPort {
     registry: Registry,
     io_threads: Option<Arc<Pool>>,
     links: BTreeMap<usize, Link<Socket>>,
+    /// The other end of each link. A socket that was reset no longer names it.
+    peers: BTreeMap<usize, Endpoint>,
     links_max: usize,
     next_connection: usize,
     buffers: Buffers,
@@ -82,6 +86,7 @@ impl ClientPort {
             registry,
             io_threads,
             links: BTreeMap::new(),
+            peers: BTreeMap::new(),
             links_max: 0,
             next_connection: FIRST_CONNECTION,
             buffers: Buffers::default(),
@@ -278,6 +283,7 @@ impl ClientPort {
                 continue;
             }
             let source = source_of(&stream).unwrap_or_default();
+            let peer = stream.peer_addr().ok().map(Endpoint::of);
             match certificates.security().accept_client(stream) {
                 Ok(stream) => {
                     let socket = Socket::new(
@@ -293,6 +299,7 @@ impl ClientPort {
                     continue;
                 }
             };
+            self.peers.extend(peer.map(|peer| (connection, peer)));
             tracing::debug!(event = "client_connected", connection, %source, "client connected");
             self.unauthenticated.push_back((now.monotonic + UNAUTHENTICATED_TIME_MAX, connection));
             let id = ConnectionId(connection as u64);
@@ -369,11 +376,11 @@ impl ClientPort {
                 self.slices.postpone(principal_of(node, id), connection);
             }
             ReadState::Closed => {
-                let failure = link.stream.lock().failure().cloned();
-                if let Some(failure) = &failure {
-                    let from = link.stream.lock().socket().peer_addr().ok();
-                    self.failures.count(now.monotonic, "client", from, failure);
-                }
+                let Some(failure) = link.stream.lock().failure().cloned() else {
+                    return self.closed_by_peer(now, connection, node);
+                };
+                let from = link.stream.lock().socket().peer_addr().ok();
+                self.failures.count(now.monotonic, "client", from, &failure);
                 return self.close(now, connection, node);
             }
         }
@@ -413,7 +420,12 @@ impl ClientPort {
             }
             Err(error) => {
                 tracing::debug!(event = "client_disconnected", connection, %error, "client connection lost");
-                self.close(now, connection, node);
+                match error.kind() {
+                    ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
+                        self.closed_by_peer(now, connection, node);
+                    }
+                    _ => self.close(now, connection, node),
+                }
             }
         }
     }
@@ -449,8 +461,19 @@ impl ClientPort {
         }
     }
 
+    /// Closes a connection for a reason that says nothing about its client.
     fn close(&mut self, now: Now, connection: usize, node: &mut Node) {
+        self.remove(now, connection, None, node);
+    }
+
+    fn closed_by_peer(&mut self, now: Now, connection: usize, node: &mut Node) {
+        self.remove(now, connection, self.peers.get(&connection).copied(), node);
+    }
+
+    /// * `closer`: the other end, if that has closed the connection.
+    fn remove(&mut self, now: Now, connection: usize, closer: Option<Endpoint>, node: &mut Node) {
         let Some(mut link) = self.links.remove(&connection) else { return };
+        self.peers.remove(&connection);
         tracing::debug!(event = "client_disconnected", connection, "client disconnected");
         self.buffers.set(connection, 0, String::new);
         link.stream.recall();
@@ -458,7 +481,12 @@ impl ClientPort {
         if let Err(error) = self.registry.deregister(link.stream.lock().socket_mut()) {
             tracing::debug!(event = "socket_failed", %error, "cannot deregister a closed connection");
         }
-        node.handle(now, Input::Disconnected { connection: ConnectionId(connection as u64) });
+        let connection = ConnectionId(connection as u64);
+        let input = match closer {
+            Some(peer) => Input::ClosedByPeer { connection, peer },
+            None => Input::Disconnected { connection },
+        };
+        node.handle(now, input);
     }
 }
 

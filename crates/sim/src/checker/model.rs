@@ -344,9 +344,24 @@ impl Observed {
                 && record.address == behaviour.address.as_str()
                 && record.completed >= leased
         });
+        let removed = removals.map(|removal| removal.invoked).fold(consumer.ended, Duration::min);
         let expiry = (!behaviour.extends).then(|| leased + behaviour.lease);
-        let ends = removals.map(|removal| removal.invoked).chain(expiry);
-        ends.chain(self.disturbed_from(leased, Duration::MAX)).fold(consumer.ended, Duration::min)
+        let ends = expiry.into_iter().chain(self.disturbed_from(leased, Duration::MAX));
+        ends.fold(removed, Duration::min)
+    }
+
+    /// Until when no other consumer may get the message of a job. That includes the time for which
+    /// a worker has let it run, whatever has failed (B12).
+    fn exclusive_until(&self, consumer: &Consumer, job: &Job) -> Duration {
+        let is_removal = |record: &Record| {
+            matches!(record.call, Call::RemoveGroup(..) | Call::RemoveAddress)
+                && record.invoked <= job.ran_until
+        };
+        // A forced recovery can lose the entries that have granted a lease.
+        let is_overruled =
+            consumer.behaviour.mix.has(Verb::Recover) || self.records.iter().any(is_removal);
+        let ran_until = if is_overruled { Duration::ZERO } else { job.ran_until };
+        self.holds_until(consumer, job).max(ran_until)
     }
 
     /// Whether the consumer had time to report that it began a job.
@@ -402,7 +417,7 @@ impl Observed {
             message: job.message,
             position: Some(job.position),
             attempt: job.attempt,
-            holds_until: self.holds_until(consumer, job),
+            holds_until: self.exclusive_until(consumer, job),
             is_begun: self.is_begun(consumer, job),
             suspects: self.suspects(consumer, job),
             is_only_consumer: *extends
@@ -416,6 +431,7 @@ impl Observed {
     /// How often the run reached each situation that the search exists for.
     ///
     /// * `elections`: shard and time of each new leader.
+    #[expect(clippy::too_many_lines, reason = "a table with one row for each situation")]
     pub(crate) fn situations(&self, elections: &[(u32, Duration)]) -> Vec<(&'static str, u64)> {
         let jobs = |is: &dyn Fn(&Job) -> bool| self.jobs().filter(|job| is(job)).count() as u64;
         let records = |outcome, is: fn(&Call) -> bool| {
@@ -463,6 +479,10 @@ impl Observed {
             (
                 "a limit lasted across a new leader",
                 self.records.iter().filter(is_limited_across).count() as u64,
+            ),
+            (
+                "a job ran on an extended lease during faults",
+                jobs(&|job| self.disturbed.as_ref().is_some_and(|it| it.contains(&job.ran_until))),
             ),
             ("a job started under a rate", jobs(&|job| job.started.is_some())),
             ("a pull was repeated", self.repeated_pulls),

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use swarmmq_protocol::{
     frame::{self, FrameHeader, FrameReader, Ping},
-    handshake::{ClientHandshake, ClientReady},
+    handshake::{ChannelBinding, ClientHandshake, ClientReady, Endpoint, Purpose},
     time::Instant,
 };
 use swarmmq_seal::ClientKeyring;
@@ -45,7 +45,16 @@ impl Connection {
         nonce: [u8; 32],
     ) -> Self {
         let mut out = BytesMut::new();
-        let handshake = Some(ClientHandshake::start(keyring.credential(), nonce, &mut out));
+        let (credential, binding) = (keyring.credential(), ChannelBinding::default());
+        let endpoint = Some(Endpoint::default());
+        let handshake = Some(ClientHandshake::begin(
+            credential,
+            Purpose::All,
+            binding,
+            nonce,
+            endpoint,
+            &mut out,
+        ));
         let mut reader = FrameReader::new();
         reader.set_authenticated();
         let keepalive = Keepalive::new(Instant(0));

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     error::Code,
+    extension::Features,
     frame::{DeliverItem, SettleAction, StartAt},
     id::{Address, ConsumerId, GroupName, Term},
     time::Instant,
@@ -72,6 +73,8 @@ pub struct ConsumerProcess {
     subscriptions: Vec<Subscription>,
     /// Messages that the application can begin now.
     free: usize,
+    /// What its gateway has announced.
+    features: Features,
 }
 
 impl ConsumerProcess {
@@ -88,7 +91,7 @@ impl ConsumerProcess {
                 origins: BTreeMap::new(),
             })
             .collect();
-        Self { name, consumer, subscriptions, free: parallel }
+        Self { name, consumer, subscriptions, free: parallel, features: Features::default() }
     }
 
     /// Whether all its subscriptions are active.
@@ -108,7 +111,7 @@ impl ConsumerProcess {
         of.any(|subscription| subscription.session.held().any(|held| held == id))
     }
 
-    /// Keeps the lease of a handout certain, as a worker does.
+    /// Follows the lease of a handout, as a worker does.
     pub fn follow(&mut self, subscription: usize, handout: Handout) {
         self.subscriptions[subscription].session.follow(handout);
     }
@@ -154,8 +157,13 @@ impl ConsumerProcess {
         self.subscriptions.iter_mut().for_each(|subscription| subscription.session.disconnected());
     }
 
-    pub(super) fn opened(&mut self, now: Instant) {
-        self.subscriptions.iter_mut().for_each(|subscription| subscription.session.connected(now));
+    pub(super) fn sessions(&mut self) -> impl Iterator<Item = &mut Consumer> {
+        self.subscriptions.iter_mut().map(|subscription| &mut subscription.session)
+    }
+
+    pub(super) fn opened(&mut self, now: Instant, features: Features) {
+        self.features = features;
+        self.sessions().for_each(|session| session.connected(now, features));
     }
 
     pub(super) fn frame(&mut self, now: Instant, request: u64, frame: Frame) {
@@ -192,7 +200,7 @@ impl ConsumerProcess {
         let exists = session.refusal().is_some_and(|refusal| refusal.code == Code::Exists);
         if exists && subscription.wanted.start.take().is_some() {
             subscription.session = self::session(self.consumer, index, &subscription.wanted);
-            subscription.session.connected(now);
+            subscription.session.connected(now, self.features);
         }
     }
 

@@ -26,6 +26,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::ClientKeyring;
 use swarmmq_session::{
+    consumer::Consumer,
     direct_pool::{self, DirectPool},
     keepalive::Action,
     latency_reports::LatencyReports,
@@ -102,6 +103,8 @@ pub struct Client {
     pub clock: Clock,
     /// Earliest scheduled wake-up.
     pub wake_at: Option<u64>,
+    /// Until this virtual time none of its connections reaches a node.
+    pub unreachable_until: u64,
     /// What the process does.
     pub role: Role,
     /// Keyring of its principal. `None`: it is root.
@@ -139,6 +142,7 @@ impl Client {
             generation,
             clock,
             wake_at: None,
+            unreachable_until: 0,
             role,
             keyring: None,
             reconnect: Reconnect::new(start, config.clone()),
@@ -389,18 +393,28 @@ impl Client {
         Some(Step::Connect(Purpose::Search, self.quorum_search.poll(now, &needs, &others)?))
     }
 
-    /// Sends the last frames of a worker before it closes its gateway connection.
-    fn hang_up(&mut self) {
-        if let (Some(gateway), Role::Actor(Actor::Worker(worker))) =
-            (&mut self.gateway, &mut self.role)
-        {
-            worker.session.hang_up(&mut gateway.out);
-            self.steps.push_back(Step::Send(gateway.number, gateway.out.split()));
-        }
+    /// The last bytes for its gateway connection, which it is about to close.
+    pub fn hang_up(&mut self, now: Instant) -> BytesMut {
+        let Some(gateway) = self.gateway.as_mut().filter(|gateway| gateway.is_open()) else {
+            return BytesMut::new();
+        };
+        let sessions = match &mut self.role {
+            Role::Actor(Actor::Worker(worker)) => vec![&mut worker.session],
+            Role::Consumer(consumer) => consumer.sessions().collect(),
+            Role::Actor(_) | Role::Producer(_) | Role::Operator(_) => return BytesMut::new(),
+        };
+        // A simulated close overtakes no bytes, as if the socket stayed open for long enough.
+        Consumer::hang_up(now, sessions, &mut gateway.out);
+        gateway.out.split()
+    }
+
+    fn send_hang_up(&mut self, now: Instant) {
+        let bytes = self.hang_up(now);
+        self.steps.extend(self.gateway.as_ref().map(|gateway| Step::Send(gateway.number, bytes)));
     }
 
     fn replace_gateway(&mut self, now: Instant, next: Option<Connection>, ready: &ClientReady) {
-        self.hang_up();
+        self.send_hang_up(now);
         let before = std::mem::replace(&mut self.gateway, next);
         self.steps.extend(before.map(|connection| Step::Closed(connection.number)));
         self.gateway_lost();
@@ -425,9 +439,9 @@ impl Client {
                 }
                 producer.opened(via, &ready.welcome, &mut out)
             }
-            Role::Consumer(consumer) => consumer.opened(now),
+            Role::Consumer(consumer) => consumer.opened(now, ready.features),
             Role::Operator(operator) => operator.send_next(&mut out),
-            Role::Actor(actor) => actor.opened(now, &ready.welcome, &mut out),
+            Role::Actor(actor) => actor.opened(now, ready, &mut out),
         }
         let purpose = match via {
             Via::Gateway => Purpose::Gateway,
@@ -591,7 +605,7 @@ impl Client {
                 Some(Action::SendPing) | None => None,
             };
             if matches!(step, Some(Step::GiveUp(_))) {
-                self.hang_up();
+                self.send_hang_up(now);
             }
             self.steps.extend(step);
         }

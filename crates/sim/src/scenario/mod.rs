@@ -380,6 +380,13 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::TrustSkippedSegments | Bug::OverlookMissingSegments => corrupt_backlog(seed),
         Bug::ForgetLogStart => gaps_in_the_log(seed),
         Bug::RedriveToAll => redriven(seed),
+        // Needs a long lease and a long job when the proxy of their consumer fails.
+        Bug::TakeSilenceForDeath => {
+            let mut plan = among(3, seed, &[(Fault::CutAll, 3 * SECOND)]);
+            let lease = Some(Duration::from_secs(8));
+            plan.addresses.iter_mut().for_each(|address| address.settings.lease = lease);
+            plan
+        }
         Bug::AckWithoutLease | Bug::ConfirmAcksOfOthers => {
             Plan::with_verbs(seed, Bugs::NONE, &LEASE_VERBS)
         }

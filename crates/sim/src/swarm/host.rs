@@ -48,6 +48,7 @@ pub(super) enum Arrival {
     },
     Disconnected {
         connection: u64,
+        is_by_client: bool,
     },
     Input(Input),
     /// A packet, and when its origin sent it.
@@ -360,8 +361,13 @@ impl Swarm {
                 let (connection, source) = (ConnectionId(connection), Source::default());
                 node.handle(now, Input::Connected { connection, nonce, source });
             }
-            Arrival::Disconnected { connection } => {
-                node.handle(now, Input::Disconnected { connection: ConnectionId(connection) });
+            Arrival::Disconnected { connection, is_by_client } => {
+                let connection = ConnectionId(connection);
+                let input = match is_by_client {
+                    true => Input::ClosedByPeer { connection, peer: Default::default() },
+                    false => Input::Disconnected { connection },
+                };
+                node.handle(now, input);
             }
             Arrival::Bytes { connection } => {
                 let id = ConnectionId(connection);

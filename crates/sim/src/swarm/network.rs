@@ -6,7 +6,7 @@ use swarmmq_session::reconnect::Attempt;
 
 use super::{Event, Swarm, host::Arrival};
 use crate::{
-    client::Purpose,
+    client::{Purpose, Role},
     clock::{MILLISECOND, SECOND, instant, virtual_time},
 };
 
@@ -33,6 +33,8 @@ pub(super) struct Connection {
     to_client_lost: bool,
     /// The node has noticed that it ended.
     node_knows: bool,
+    /// The client has closed it, or its process has died.
+    is_closed_by_client: bool,
 }
 
 /// Additional delay of one direction, and until when it applies.
@@ -83,7 +85,8 @@ impl Swarm {
         let host = hosts.position(|host| host.client_address() == attempt.server);
         let host = host.expect("clients know only addresses of hosts");
         let is_direct = matches!(purpose, Purpose::Direct(_));
-        let is_blocked = is_direct && self.scheduling.chance(UNREACHABLE_PER_MILLE);
+        let is_blocked = is_direct && self.scheduling.chance(UNREACHABLE_PER_MILLE)
+            || self.at < self.clients[client].unreachable_until;
         if self.hosts[host].is_up() && !is_blocked {
             self.connect(client, purpose, host, attempt);
         } else {
@@ -112,6 +115,7 @@ impl Swarm {
                 to_node_lost: false,
                 to_client_lost: false,
                 node_knows: false,
+                is_closed_by_client: false,
             },
         );
         self.note("connected", client as u64, number, host as u64);
@@ -218,6 +222,12 @@ impl Swarm {
         let broken = self.clients[client].receive(instant(self.at), purpose, bytes).is_err();
         self.process_results(client);
         if broken {
+            if purpose == Purpose::Gateway {
+                let last_bytes = self.clients[client].hang_up(instant(self.at));
+                if !last_bytes.is_empty() {
+                    self.send_to_node(connection, last_bytes);
+                }
+            }
             self.close_by_client(connection);
             self.client_disconnected(connection);
         } else {
@@ -236,11 +246,17 @@ impl Swarm {
         *(if to_node { &mut state.to_node_slow } else { &mut state.to_client_slow }) = slowness;
     }
 
-    /// Cuts a connection: bytes on their way are lost, and each end notices at its own time.
+    /// Cuts a connection, as a proxy does that fails: bytes on their way are lost, and each end
+    /// notices at its own time.
     pub(super) fn cut(&mut self, connection: u64) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.to_node_lost = true;
         state.to_client_lost = true;
+        let owner = &mut self.clients[state.client];
+        // The proxy of a consumer can stay down for longer than the node waits for a dead one.
+        if matches!(owner.role, Role::Consumer(_)) && self.chaos.chance(300) {
+            owner.unreachable_until = self.at + self.chaos.between(2 * SECOND, 4 * SECOND);
+        }
         let slow = self.chaos.chance(300);
         let node = self.chaos.below(if slow { 3000 } else { 5 }) * MILLISECOND;
         let client = self.chaos.below(if slow { 500 } else { 5 }) * MILLISECOND;
@@ -263,18 +279,20 @@ impl Swarm {
     pub(super) fn close_by_client(&mut self, connection: u64) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
         state.to_client_lost = true;
+        state.is_closed_by_client = true;
         let at = state.to_node_at.max(self.at);
         self.push(at, Event::NodeDisconnected { connection });
     }
 
     pub(super) fn node_disconnected(&mut self, connection: u64) {
         let Some(state) = self.connections.get_mut(&connection) else { return };
+        let is_by_client = state.is_closed_by_client && !state.to_node_lost;
         state.to_node_lost = true;
         state.node_knows = true;
         let host = state.host;
         if state.boot == self.hosts[host].boot {
             self.note("closed at node", connection, 0, 0);
-            self.arrive(host, Arrival::Disconnected { connection });
+            self.arrive(host, Arrival::Disconnected { connection, is_by_client });
         }
     }
 

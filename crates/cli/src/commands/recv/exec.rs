@@ -1,23 +1,21 @@
-//! `recv --exec`: runs one job per message, and settles the message by how the job ended.
-//!
-//! Invariant: a message is acknowledged only if its job exited by itself with code 0.
+//! `recv --exec`: runs a command for each job that the client's worker starts, and decides when
+//! `recv` has had enough.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use serde::Serialize;
-use swarmmq_client::{Code, Consumer, Error, Producer, Received, SettleError};
+use swarmmq_client::{
+    CancelCause, Code, Consumer, Error, JobEvent, JobId, Jobs, Received, Settlement, WorkerConfig,
+};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{
     CLOSE_TIME_MAX, End, Ends, RecvArgs, Tally, connected,
-    guard::Guard,
-    job::{self, Exit, Phase, Stop, Work},
+    job::{self, Exit, Orders, Stop, Work},
+    report::{Outcome, Report, describe, killed_by},
     sleep_until,
 };
 use crate::support::{
-    line::Format,
     output::{self, Failure, Outcomes, note},
-    parse,
     writer::Writer,
 };
 
@@ -30,215 +28,248 @@ pub(super) const NOT_RUN_MAX: u16 = 16;
 /// Longest wait for the next of these messages.
 const NOT_RUN_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What happens to the message of a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-enum Outcome {
-    #[serde(rename = "acknowledged")]
-    Acknowledged,
-    #[serde(rename = "failed")]
-    Failed,
-    #[serde(rename = "dead-lettered")]
-    DeadLettered,
-    #[serde(rename = "given back")]
-    GivenBack,
-    #[serde(rename = "lease lost")]
-    LeaseLost,
-    /// The cluster did not confirm the settlement.
-    #[serde(rename = "unknown")]
-    Unknown,
+/// A job whose command runs.
+struct Running {
+    message: Arc<Received>,
+    orders: watch::Sender<Orders>,
 }
 
-/// How a job ended, and the outcome of its message.
-#[derive(Serialize)]
-struct Report {
-    id: String,
-    address: String,
-    attempt: u32,
-    result: Outcome,
-    exit_code: Option<i32>,
-    signal: Option<i32>,
-    seconds: f64,
-    /// How the job failed. `None`: it succeeded, or the worker stopped it.
-    #[serde(skip)]
-    failure: Option<String>,
-    /// Result of the acknowledgement, if the job succeeded.
-    #[serde(skip)]
-    acknowledged: Option<Result<(), SettleError>>,
-}
-
-/// A finished step of a job.
-enum Step {
-    Exited(Box<Received>, std::io::Result<Exit>),
-    Settled(Report),
-    /// A message whose job has not started is given back.
-    Skipped,
-}
-
-/// The jobs of a worker, each from its start until its message is settled.
-struct Jobs<'a> {
+/// The commands of a worker, each from its start until its message is settled.
+struct Commands<'a> {
+    args: &'a RecvArgs,
+    jobs: Jobs,
     work: Arc<Work>,
-    phase: watch::Sender<Phase>,
-    steps: JoinSet<Step>,
+    tasks: JoinSet<(JobId, io::Result<Exit>)>,
+    running: BTreeMap<JobId, Running>,
     /// Jobs that ended with [`NOT_RUN`] before any other ended. Either their messages are at fault,
     /// or the command is missing and would dead-letter the whole backlog. The next messages decide.
-    undecided: Vec<(Box<Received>, Exit)>,
+    undecided: BTreeMap<JobId, Report>,
+    /// How the first of them ended.
+    not_run: Option<String>,
     /// A job has ended otherwise, which proves that the shell can run the command.
     has_run: bool,
+    settling: BTreeMap<JobId, Report>,
+    /// Jobs whose results the worker has got.
+    finished: u64,
+    /// Why `recv` ends. `None`: it starts new jobs.
+    end: Option<Outcomes<End>>,
+    is_ending: watch::Sender<bool>,
     output: Writer,
     tally: &'a mut Tally,
 }
 
-/// Runs jobs until there is a reason to end, then waits for the running ones.
+/// Runs jobs until there is a reason to end, waits for the running ones, and closes the consumer.
 pub(super) async fn run(
     args: &RecvArgs,
-    (command, replier, context): (&str, Option<Producer>, Vec<(&'static str, String)>),
-    consumer: &mut Consumer,
+    work: Work,
+    consumer: Consumer,
     ends: &mut Ends,
-    format: Format,
     tally: &mut Tally,
 ) -> Outcomes<End> {
-    let work = Work {
-        command: command.to_owned(),
-        group: args.group().to_owned(),
-        context,
-        as_json: format == Format::Json,
-        timeout: args.job_timeout,
-        guard: Guard::start()?,
-        replier,
+    let config = WorkerConfig {
+        slots: args.left(0).min(args.parallel.into()) as u32,
+        grace: args.grace,
+        job_timeout: args.job_timeout,
+        cleanup: None,
     };
-    let mut jobs = Jobs {
-        work: Arc::new(work),
-        phase: watch::Sender::new(Phase::Working),
-        steps: JoinSet::new(),
-        undecided: Vec::new(),
-        has_run: false,
+    let mut commands = Commands {
+        args,
         output: Writer::for_text()?,
+        jobs: consumer.jobs(config),
+        work: Arc::new(work),
+        tasks: JoinSet::new(),
+        running: BTreeMap::new(),
+        undecided: BTreeMap::new(),
+        not_run: None,
+        has_run: false,
+        settling: BTreeMap::new(),
+        finished: 0,
+        end: None,
+        is_ending: watch::Sender::new(false),
         tally,
     };
-    let mut end = jobs.take_messages(args, consumer, ends).await;
-    let stops = &mut ends.stops;
-    jobs.phase.send_replace(Phase::Finishing);
-    let mut grace = std::pin::pin!(tokio::time::sleep(args.grace));
-    while !jobs.steps.is_empty() {
-        let may_finish = *jobs.phase.borrow() == Phase::Finishing;
-        tokio::select! {
-            biased;
-            Some(step) = jobs.steps.join_next() => {
-                let advanced = jobs.advance(step);
-                end = end.and_then(|end| advanced.map(|()| end));
-            }
-            () = stops.next(), if may_finish => { jobs.phase.send_replace(Phase::Stopping); }
-            () = &mut grace, if may_finish => { jobs.phase.send_replace(Phase::Stopping); }
-        }
+    commands.serve(ends).await;
+    for report in std::mem::take(&mut commands.settling).into_values() {
+        let message = "no answer before `recv` stopped".into();
+        commands.report(report.settled(Err(Error::Unknown { code: Code::Deadline, message })));
     }
     tokio::select! {
-        progress = jobs.output.finish() => { super::closed(progress)?; }
-        () = stops.next() => {}
+        progress = commands.output.finish() => { super::closed(progress)?; }
+        () = ends.stops.next() => {}
     }
-    match (end?, jobs.undecided.first()) {
+    match (commands.end.expect("only that stops the worker")?, commands.not_run) {
         (End::Signal, _) => Ok(End::Signal),
-        (_, Some((_, exit))) => Err(Failure::new(
+        (_, Some(how)) if !commands.has_run => Err(Failure::new(
             2,
             "command_not_run",
-            format!("the command cannot be run: {}", describe(exit)),
+            format!("the command cannot be run: {how}"),
             "correct --exec; the messages stay in the group. If it is right and they are at fault, end it with `|| exit 1`",
         )),
-        (end, None) => Ok(end),
+        (end, _) => Ok(end),
     }
 }
 
-impl Jobs<'_> {
-    /// Starts a job for each message until there is a reason to end.
-    async fn take_messages(
-        &mut self,
-        args: &RecvArgs,
-        consumer: &mut Consumer,
-        Ends { until, stops, connection }: &mut Ends,
-    ) -> Outcomes<End> {
+impl Commands<'_> {
+    /// Serves the worker until it has ended. A signal or [`CLOSE_TIME_MAX`] cuts its closing short.
+    async fn serve(&mut self, Ends { until, stops, connection }: &mut Ends) {
         // Commands write to the same pipe, so all of them would fail once its reader has left.
         let is_pipe = self.output.is_pipe();
-        let mut started = 0;
         let mut quiet_since = Instant::now();
+        let mut closed_by = None;
         loop {
-            let wants_more = args.left(started) > 0 && self.undecided.len() < NOT_RUN_MAX.into();
-            if !wants_more && self.steps.is_empty() {
-                return Ok(End::Enough);
+            let is_quiet = self.running.is_empty() && self.settling.is_empty();
+            let undecided = self.undecided.len() as u64;
+            if is_quiet
+                && (self.args.left(self.finished + undecided) == 0
+                    || undecided >= NOT_RUN_MAX.into())
+            {
+                self.stop(Ok(End::Enough));
             }
-            let idle =
-                if self.undecided.is_empty() { args.idle_timeout } else { Some(NOT_RUN_TIME_MAX) };
+            let is_working = self.end.is_none();
+            if !is_working && self.running.is_empty() {
+                closed_by.get_or_insert_with(|| Instant::now() + CLOSE_TIME_MAX);
+            }
+            let idle = if undecided == 0 { self.args.idle_timeout } else { Some(NOT_RUN_TIME_MAX) };
+            let idle_at = idle.and_then(|idle| quiet_since.checked_add(idle));
             tokio::select! {
                 biased;
-                () = stops.next() => return Ok(End::Signal),
-                () = sleep_until(*until) => return Ok(End::TimeOut),
+                () = stops.next() => match (is_working, self.running.is_empty()) {
+                    (true, _) => self.stop(Ok(End::Signal)),
+                    (false, false) => self.jobs.stop_now(),
+                    (false, true) => return,
+                },
+                () = sleep_until(*until), if is_working => self.stop(Ok(End::TimeOut)),
                 () = connected(connection) => quiet_since = Instant::now(),
-                progress = self.output.changed(), if is_pipe => {
+                progress = self.output.changed(), if is_pipe && is_working => {
                     if progress.ended.is_some() {
-                        return Ok(End::ReaderLeft);
+                        self.stop(Ok(End::ReaderLeft));
                     }
                 }
-                Some(step) = self.steps.join_next() => {
+                Some(exited) = self.tasks.join_next() => {
                     quiet_since = Instant::now();
-                    let is_settled = matches!(step, Ok(Step::Settled(_)));
-                    started -= u64::from(matches!(step, Ok(Step::Skipped)));
-                    self.advance(step)?;
-                    if is_settled && self.work.guard.is_gone() {
-                        let message = "the process that guards the commands was killed";
-                        return Err(Failure::local(message, "start the worker again"));
+                    let (job, exit) = exited.expect("job tasks do not panic and are not cancelled");
+                    self.on_exit(job, exit);
+                }
+                event = self.jobs.next() => {
+                    quiet_since = Instant::now();
+                    if let JobEvent::Ended(result) = event {
+                        return result.unwrap_or_else(|error| self.stop(Err(error.into())));
                     }
+                    self.on_event(event);
                 }
-                () = sleep_until(idle.and_then(|idle| quiet_since.checked_add(idle))), if self.steps.is_empty() => {
-                    return Ok(End::Idle);
-                }
-                next = consumer.next(), if wants_more && self.steps.len() < args.parallel.into() => {
-                    match next.unwrap_or(Err(Error::Closed)) {
-                        Ok(message) => {
-                            started += 1;
-                            self.start(Box::new(message));
-                        }
-                        Err(error) => self.tally.unopened.take(error)?,
-                    }
-                }
+                () = sleep_until(closed_by) => return,
+                () = sleep_until(idle_at), if is_quiet && is_working => self.stop(Ok(End::Idle)),
             }
         }
     }
 
-    fn start(&mut self, message: Box<Received>) {
-        let (work, mut phase) = (Arc::clone(&self.work), self.phase.subscribe());
-        self.steps.spawn(async move {
-            let exit = job::run(&work, &message, &mut phase).await;
-            Step::Exited(message, exit)
+    /// Starts no more jobs. The first reason counts, unless a later one is a failure.
+    fn stop(&mut self, end: Outcomes<End>) {
+        if self.end.as_ref().is_none_or(|first| first.is_ok() && end.is_err()) {
+            self.end = Some(end);
+            self.is_ending.send_replace(true);
+            self.jobs.stop();
+            self.give_back_undecided();
+        }
+    }
+
+    fn give_back_undecided(&mut self) {
+        for job in std::mem::take(&mut self.undecided).into_keys() {
+            self.jobs.finish(job, Settlement::RELEASE);
+        }
+    }
+
+    fn on_event(&mut self, event: JobEvent) {
+        match event {
+            JobEvent::Start { job, message, deadline } => self.start(job, message, deadline),
+            JobEvent::Deadline(job, deadline) => {
+                self.order(job, |orders| orders.deadline = deadline)
+            }
+            JobEvent::Cancel(job, cause) => self.order(job, |orders| orders.cancel = Some(cause)),
+            JobEvent::Settled { job, result, .. } => {
+                if let Some(report) = self.settling.remove(&job) {
+                    self.report(report.settled(result));
+                }
+                // Only now, because a signal to all processes of a service also ends the guard.
+                if self.work.guard.is_gone() && self.end.is_none() {
+                    let message = "the process that guards the commands was killed";
+                    self.stop(Err(Failure::local(message, "start the worker again")));
+                }
+            }
+            JobEvent::Skipped(error) => self.tally.unopened.report("dead-lettered", error),
+            JobEvent::Abandon(_) | JobEvent::Ended(_) => {}
+        }
+    }
+
+    fn order(&self, job: JobId, change: impl FnOnce(&mut Orders)) {
+        if let Some(running) = self.running.get(&job) {
+            running.orders.send_modify(change);
+        }
+    }
+
+    fn start(&mut self, job: JobId, message: Arc<Received>, deadline: Instant) {
+        let (orders, mut received_orders) = watch::channel(Orders { deadline, cancel: None });
+        self.running.insert(job, Running { message: Arc::clone(&message), orders });
+        let (work, is_ending) = (Arc::clone(&self.work), self.is_ending.subscribe());
+        self.tasks.spawn(async move {
+            let mut exit = job::run(&work, &message, &mut received_orders).await;
+            if let Ok(exit) = &mut exit
+                && is_stopped_with_recv(exit, is_ending).await
+            {
+                exit.stop = Some(Stop::Cancelled(CancelCause::Stop));
+            }
+            (job, exit)
         });
     }
 
-    /// Starts the next step of a job. Fails if no job can be started.
-    fn advance(&mut self, step: Result<Step, tokio::task::JoinError>) -> Outcomes<()> {
-        match step.expect("job tasks do not panic and are not cancelled") {
-            Step::Exited(_, Err(error)) => {
-                return Err(Failure::local(
+    fn on_exit(&mut self, job: JobId, exit: io::Result<Exit>) {
+        let Running { message, orders } = self.running.remove(&job).expect("it was started");
+        let mut exit = match exit {
+            Ok(exit) => exit,
+            Err(error) => {
+                self.jobs.finish(job, Settlement::RELEASE);
+                return self.stop(Err(Failure::local(
                     format!("cannot run the command: {error}"),
                     "check the process limits (`ulimit -a`); messages that were not processed return to the group",
-                ));
+                )));
             }
-            // It says nothing about whether the command can run.
-            Step::Exited(message, Ok(exit))
-                if matches!(exit.stop, Some(Stop::NoRequest | Stop::NotStarted)) =>
-            {
-                self.steps.spawn(settle(message, exit, self.phase.subscribe()));
+        };
+        // The worker ignores the result of a job that it has cancelled meanwhile.
+        exit.stop = orders.borrow().cancel.map(Stop::Cancelled).or(exit.stop);
+        let report = Report::new(&message, &exit);
+        let is_not_run =
+            exit.stop.is_none() && exit.code().is_some_and(|code| NOT_RUN.contains(&code));
+        self.has_run |= !is_not_run && exit.stop != Some(Stop::NoRequest);
+        if is_not_run && !self.has_run {
+            self.not_run.get_or_insert_with(|| describe(&exit));
+            self.undecided.insert(job, report);
+            self.jobs.defer_result(job);
+            self.set_slots();
+        } else {
+            let decided = self.undecided.extract_if(.., |_, _| self.has_run);
+            for (job, report) in Vec::from_iter(decided).into_iter().chain([(job, report)]) {
+                self.finish(job, report);
             }
-            Step::Exited(message, Ok(exit)) => {
-                let is_not_run = exit.code().is_some_and(|code| NOT_RUN.contains(&code));
-                self.has_run |= !is_not_run || exit.stop.is_some();
-                self.undecided.push((message, exit));
-                if self.has_run {
-                    for (message, exit) in self.undecided.drain(..) {
-                        self.steps.spawn(settle(message, exit, self.phase.subscribe()));
-                    }
-                }
-            }
-            Step::Settled(report) => self.report(report),
-            Step::Skipped => {}
         }
-        Ok(())
+        if self.end.is_some() {
+            self.give_back_undecided();
+        }
+    }
+
+    fn finish(&mut self, job: JobId, report: Report) {
+        self.finished += 1;
+        // First, or the free slot could fetch a message too many.
+        self.set_slots();
+        self.jobs.finish(job, report.settlement());
+        self.settling.insert(job, report);
+    }
+
+    /// An undecided job has a slot of the worker, but runs no command.
+    fn set_slots(&mut self) {
+        let undecided = self.undecided.len() as u64;
+        let may_start = undecided < NOT_RUN_MAX.into() && !self.work.guard.is_gone();
+        let free = if may_start { self.args.parallel.into() } else { 0 };
+        self.jobs.set_slots(self.args.left(self.finished).min(undecided + free) as u32);
     }
 
     fn report(&mut self, report: Report) {
@@ -271,89 +302,15 @@ impl Jobs<'_> {
     }
 }
 
-/// Settles a message by how its job ended.
-async fn settle(message: Box<Received>, exit: Exit, mut phase: watch::Receiver<Phase>) -> Step {
-    let (exit_code, signal) = (exit.code(), exit.signal());
-    let may_be_innocent = || killed_by(exit_code, signal).is_some() || output::is_closed();
-    let intended = match exit.stop {
-        None if exit_code == Some(0) => Outcome::Acknowledged,
-        Some(Stop::LeaseLost) => Outcome::LeaseLost,
-        Some(Stop::Shutdown | Stop::NotStarted) => Outcome::GivenBack,
-        Some(Stop::NoRequest) => Outcome::DeadLettered,
-        None if may_be_innocent() && is_ending(&mut phase).await => Outcome::GivenBack,
-        // A timeout counts. Otherwise a job that always hangs would occupy a worker forever.
-        None | Some(Stop::Timeout(_) | Stop::Unreplied(_)) => Outcome::Failed,
-    };
-    let settlement = async {
-        match intended {
-            Outcome::Acknowledged => message.ack().await,
-            Outcome::DeadLettered => message.dead_letter(&describe(&exit)).await,
-            Outcome::Failed => message.retry_in(None, &describe(&exit)).await,
-            // The cluster may still count a lost lease as ours, for instance after it was down.
-            Outcome::LeaseLost | Outcome::GivenBack | Outcome::Unknown => message.release().await,
-        }
-    };
-    let too_late = async {
-        // Without its guard, `recv` stops too.
-        if exit.stop != Some(Stop::Shutdown) {
-            job::stopping(&mut phase).await;
-        }
-        tokio::time::sleep(CLOSE_TIME_MAX).await;
-        Error::Unknown { code: Code::Deadline, message: "no answer before `recv` stopped".into() }
-    };
-    let settled = tokio::select! {
-        biased;
-        settled = settlement => settled,
-        error = too_late => Err(error),
-    };
-    // If that has failed, the message returns with the end of its lease.
-    if exit.stop == Some(Stop::NotStarted) {
-        return Step::Skipped;
-    }
-    let result = match &settled {
-        Err(Error::LeaseLost) => Outcome::LeaseLost,
-        Err(_) if intended != Outcome::LeaseLost => Outcome::Unknown,
-        _ => intended,
-    };
-    Step::Settled(Report {
-        id: message.id.to_string(),
-        address: message.address,
-        attempt: message.attempt,
-        result,
-        exit_code,
-        signal,
-        seconds: exit.duration.as_secs_f64(),
-        failure: matches!(intended, Outcome::Failed | Outcome::DeadLettered | Outcome::LeaseLost)
-            .then(|| describe(&exit)),
-        acknowledged: (intended == Outcome::Acknowledged).then_some(settled),
-    })
-}
-
-/// Whether `recv` is stopping.
+/// Whether a command has failed for the reason for which `recv` stops.
 ///
 /// Whatever stops `recv` may reach the command first, as the exit of the reader of their output
 /// does. This waits [`TOGETHER_TIME_MAX`] for it.
-async fn is_ending(phase: &mut watch::Receiver<Phase>) -> bool {
-    let ending = async { phase.wait_for(|phase| *phase != Phase::Working).await.is_ok() };
-    tokio::time::timeout(TOGETHER_TIME_MAX, ending).await.unwrap_or(false)
-}
-
-/// The signal that ended a command. A shell reports it as exit code 128 plus the signal.
-fn killed_by(exit_code: Option<i32>, signal: Option<i32>) -> Option<i32> {
-    signal.or_else(|| exit_code.map(|code| code - 128).filter(|signal| (1..=64).contains(signal)))
-}
-
-/// Describes the end of a job. Dead letters carry this text as their reason.
-fn describe(exit: &Exit) -> String {
-    let (exit_code, signal) = (exit.code(), exit.signal());
-    match (exit.stop, exit_code, killed_by(exit_code, signal)) {
-        (Some(Stop::Timeout(time)), ..) => format!("timed out after {}", parse::time_span(time)),
-        (Some(Stop::Unreplied(code)), ..) => format!("its reply was not confirmed: {code}"),
-        (Some(Stop::NoRequest), ..) => "no request".to_owned(),
-        (Some(Stop::LeaseLost), ..) => "stopped, because its lease was lost".to_owned(),
-        (_, Some(code), Some(signal)) => format!("exit code {code}, killed by signal {signal}"),
-        (_, Some(code), None) => format!("exit code {code}"),
-        (_, None, Some(signal)) => format!("killed by signal {signal}"),
-        (_, None, None) => "ended without an exit code".to_owned(),
+async fn is_stopped_with_recv(exit: &Exit, mut is_ending: watch::Receiver<bool>) -> bool {
+    let may_be_innocent = || killed_by(exit.code(), exit.signal()).is_some() || output::is_closed();
+    if exit.stop.is_some() || exit.code() == Some(0) || !may_be_innocent() {
+        return false;
     }
+    let ending = async { is_ending.wait_for(|is_ending| *is_ending).await.is_ok() };
+    tokio::time::timeout(TOGETHER_TIME_MAX, ending).await.unwrap_or(false)
 }

@@ -1,16 +1,15 @@
-//! Suspends and kills the jobs of `recv --exec`, also when `recv` itself is killed or frozen.
+//! Kills the jobs of `recv --exec` at their deadlines, also when `recv` itself is killed or frozen.
 //! Otherwise the next worker would get their messages while they still run.
 //!
 //! The guard is a separate process. It reads lines from a pipe:
 //!
-//! * `MARK GROUP CERTAIN END`: the job may run until `CERTAIN`. It is suspended from then on, and
-//!   killed at `END`. Both are nanoseconds of the monotonic clock.
+//! * `MARK GROUP DEADLINE`: the job is killed then, in nanoseconds of the monotonic clock.
 //! * `MARK`: the job has ended. The guard responds with one byte: 1 if it had killed the job.
 //!
 //! The pipe closes when `recv` exits, for whatever reason; then the guard kills the remaining jobs.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io::{BufRead, Read, Write},
     os::unix::process::CommandExt,
     process::{ChildStdin, ChildStdout, Command, Stdio},
@@ -29,10 +28,7 @@ use rustix::{
 use tokio::time::Instant;
 
 use super::processes::Processes;
-use crate::support::{
-    output::{Failure, Outcomes},
-    system::Identity,
-};
+use crate::support::output::{Failure, Outcomes};
 
 /// Hidden subcommand that runs the guard.
 const COMMAND: &str = "guard-commands";
@@ -75,13 +71,11 @@ impl Guard {
         })
     }
 
-    /// Lets a job run while its lease is certain, and has it killed at `end`. Replaces the times
-    /// that were given before.
-    pub(super) fn watch(&self, job: Processes, certain_until: Option<Instant>, end: Instant) {
+    /// Has a job killed at `deadline`. Replaces the one that was given before.
+    pub(super) fn watch(&self, job: Processes, deadline: Instant) {
         let group = job.group.map_or(0, |group| group.as_raw_nonzero().get());
-        let nanos = |at: Instant| (monotonic() + at.duration_since(Instant::now())).as_nanos();
-        let (certain_until, end) = (certain_until.map_or(0, nanos), nanos(end));
-        self.send(&format!("{} {group} {certain_until} {end}\n", job.mark));
+        let nanos = (monotonic() + deadline.duration_since(Instant::now())).as_nanos();
+        self.send(&format!("{} {group} {nanos}\n", job.mark));
     }
 
     /// Reports the end of a job, and blocks until the guard has responded. The system may reuse the
@@ -107,7 +101,7 @@ impl Guard {
 
     /// Writes a line. Pipes do not interleave such short writes.
     fn send(&self, line: &str) {
-        // A guard that was stopped would suspend no job, and never respond.
+        // A guard that was stopped would kill no job, and never respond.
         let has_failed = kill_process(self.pid, Signal::CONT).is_err();
         if (&self.requests).write_all(line.as_bytes()).is_err() || has_failed {
             self.is_gone.store(true, Ordering::Relaxed);
@@ -121,41 +115,11 @@ fn monotonic() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
-/// A job, as the guard sees it. Times are those of [`monotonic`].
+/// A job, as the guard sees it.
 struct Watched {
     job: Processes,
-    certain_until: Duration,
-    end: Duration,
-    state: State,
-}
-
-#[derive(PartialEq, Eq)]
-enum State {
-    Running,
-    /// Its process group is halted. Processes outside of that may still run.
-    Suspending,
-    Suspended(BTreeSet<Identity>),
-    Killed,
-}
-
-impl Watched {
-    /// When the guard has to act next.
-    fn due(&self) -> Option<Duration> {
-        match self.state {
-            State::Running | State::Suspending => Some(self.certain_until.min(self.end)),
-            State::Suspended(_) => Some(self.end),
-            State::Killed => None,
-        }
-    }
-
-    fn resume(&mut self) {
-        match &self.state {
-            State::Running | State::Killed => return,
-            State::Suspending => self.job.resume(&BTreeSet::new()),
-            State::Suspended(halted) => self.job.resume(halted),
-        }
-        self.state = State::Running;
-    }
+    /// By [`monotonic`]. `None`: the job is killed.
+    deadline: Option<Duration>,
 }
 
 /// Runs the guard process.
@@ -166,10 +130,10 @@ pub(crate) fn run() {
     });
     let mut jobs = BTreeMap::new();
     loop {
-        let next = jobs.values().filter_map(Watched::due).min();
+        let next = jobs.values().filter_map(|watched: &Watched| watched.deadline).min();
         match lines.recv_timeout(next.map_or(Duration::MAX, |at| at.saturating_sub(monotonic()))) {
             Ok(line) => handle(&line, &mut jobs),
-            Err(RecvTimeoutError::Timeout) => act(&mut jobs),
+            Err(RecvTimeoutError::Timeout) => kill_next(&mut jobs),
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
@@ -178,47 +142,27 @@ pub(crate) fn run() {
     }
 }
 
-/// Halts the process groups of all jobs that are due, and finishes one of them. Its search takes
-/// time, in which the others may be confirmed.
-fn act(jobs: &mut BTreeMap<u128, Watched>) {
+/// Kills the job that is most overdue. That takes time, in which the others may get new deadlines.
+fn kill_next(jobs: &mut BTreeMap<u128, Watched>) {
     let now = monotonic();
-    let mut due =
-        Vec::from_iter(jobs.values_mut().filter(|it| it.due().is_some_and(|at| at <= now)));
-    for watched in due.iter_mut().filter(|it| it.state == State::Running) {
-        watched.job.suspend();
-        watched.state = State::Suspending;
-    }
-    let Some(watched) = due.into_iter().min_by_key(|it| it.end) else { return };
-    watched.state = if watched.end <= now {
+    let overdue = jobs.values_mut().filter(|watched| watched.deadline.is_some_and(|at| at <= now));
+    if let Some(watched) = overdue.min_by_key(|watched| watched.deadline) {
         watched.job.stop(Duration::ZERO);
-        State::Killed
-    } else {
-        State::Suspended(watched.job.suspend_all())
-    };
+        watched.deadline = None;
+    }
 }
 
 fn handle(line: &str, jobs: &mut BTreeMap<u128, Watched>) {
     let numbers: Vec<u128> = line.split(' ').map_while(|word| word.parse().ok()).collect();
     match numbers[..] {
-        [mark, group, certain_until, end] => {
+        [mark, group, nanos] => {
             let job = Processes { mark, group: i32::try_from(group).ok().and_then(Pid::from_raw) };
-            let [certain_until, end] = [certain_until, end]
-                .map(|nanos| Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX)));
-            let state = jobs.remove(&mark).map_or(State::Running, |mut known| {
-                // A command that has started since its suspension has to be halted anew.
-                if certain_until > monotonic() || known.job != job {
-                    known.resume();
-                }
-                known.state
-            });
-            jobs.insert(mark, Watched { job, certain_until, end, state });
+            let is_killed = jobs.get(&mark).is_some_and(|known| known.deadline.is_none());
+            let deadline = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX));
+            jobs.insert(mark, Watched { job, deadline: (!is_killed).then_some(deadline) });
         }
         [mark] => {
-            let was_killed = jobs.remove(&mark).is_some_and(|mut ended| {
-                // What a successful job leaves behind may finish.
-                ended.resume();
-                ended.state == State::Killed
-            });
+            let was_killed = jobs.remove(&mark).is_some_and(|ended| ended.deadline.is_none());
             let mut out = std::io::stdout();
             // If `recv` has exited, the input ends next.
             let _gone = out.write_all(&[was_killed.into()]).and_then(|()| out.flush()).is_err();

@@ -1,11 +1,9 @@
-//! One run of the command of `recv --exec`: starts it, watches lease and time, and stops it.
+//! One run of the command of `recv --exec`: starts it, and stops it when the worker says so.
 //!
 //! The body is the standard input, as a file in memory, so a command need not read it. Each command
 //! has its own process group: Ctrl-C reaches only `recv`, and running commands can finish.
 //!
-//! Invariant: the guard kills a job before its lease runs out, and at once if it ends early. The
-//! next worker can get the message in that moment, and also while the lease is not certain. For
-//! that time the guard suspends the job.
+//! Invariant: the guard knows the latest deadline of the job for as long as it runs.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
-use swarmmq_client::{Lease, Producer, Received};
+use swarmmq_client::{CancelCause, Producer, Received};
 use swarmmq_protocol::limits::PLAINTEXT_BYTES_MAX;
 use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
@@ -34,44 +32,29 @@ use super::{
     guard::{Guard, Verdict},
     processes::{MARKS, Processes},
 };
-use crate::support::system::{ends, unnamed_file};
 use crate::support::{
     output::{base64, counted, note},
     parse,
+    system::{ends, unnamed_file},
 };
 
 /// Time between SIGTERM and SIGKILL for a job that is stopped.
 const TERMINATE_TIME_MAX: Duration = Duration::from_secs(2);
-/// A job gets SIGTERM when its lease has no more than its duration divided by this left, at most
-/// [`TERMINATE_TIME_MAX`]. The client requests an extension twice a second.
-///
-/// SIGKILL follows after half of that margin. The other half is for the time that the grant took to
-/// arrive, by which the lease ends sooner in the cluster.
-const LEASE_SHARE: u32 = 10;
-/// Pause between two checks that the guard of a suspended job still runs.
+/// Pause between two checks that the guard still runs.
 const GUARD_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
-/// What happens to running jobs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
-    Working,
-    /// No new jobs start; running ones may finish. One that is killed from outside now is not at
-    /// fault.
-    Finishing,
-    /// Running jobs are stopped.
-    Stopping,
+/// What the worker wants of a job.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Orders {
+    /// By then its processes must have ended.
+    pub(super) deadline: Instant,
+    pub(super) cancel: Option<CancelCause>,
 }
 
 /// Why a job did not end by itself. Its exit code then says nothing about its work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// The worker stops.
-    Shutdown,
-    /// The command has not run: the rate of the group did not allow it, or the worker stops.
-    NotStarted,
-    LeaseLost,
-    /// The job ran for the time of `--job-timeout`.
-    Timeout(Duration),
+    Cancelled(CancelCause),
     /// The command succeeded, but sending its reply ended with this error code.
     Unreplied(&'static str),
     /// The command is for replies, and did not run for a message that takes none.
@@ -105,7 +88,6 @@ pub(super) struct Work {
     pub(super) context: Vec<(&'static str, String)>,
     /// Standard output is for JSON, so the output of commands goes to standard error.
     pub(super) as_json: bool,
-    pub(super) timeout: Option<Duration>,
     pub(super) guard: Guard,
     /// Sends the output of commands as replies.
     pub(super) replier: Option<Producer>,
@@ -116,16 +98,16 @@ pub(super) struct Work {
 pub(super) async fn run(
     work: &Arc<Work>,
     message: &Received,
-    phase: &mut watch::Receiver<Phase>,
+    orders: &mut watch::Receiver<Orders>,
 ) -> io::Result<Exit> {
     let Some(replier) = &work.replier else {
-        return run_command(work, message, None, phase).await;
+        return run_command(work, message, None, orders).await;
     };
     let Some(to) = message.reply_to() else {
         return Ok(Exit { status: None, stop: Some(Stop::NoRequest), duration: Duration::ZERO });
     };
     let mut output = unnamed_file("reply")?;
-    let mut exit = run_command(work, message, Some(output.try_clone()?), phase).await?;
+    let mut exit = run_command(work, message, Some(output.try_clone()?), orders).await?;
     if exit.stop.is_none() && exit.code() == Some(0) {
         let mut body = Vec::new();
         output.rewind()?;
@@ -146,45 +128,23 @@ async fn run_command(
     work: &Arc<Work>,
     message: &Received,
     output: Option<File>,
-    phase: &mut watch::Receiver<Phase>,
+    orders: &mut watch::Receiver<Orders>,
 ) -> io::Result<Exit> {
-    let (begun, mut lease) = (Instant::now(), message.lease().await);
-    let end = match may_start(message, &mut lease, phase).await {
-        Ok(end) => end,
-        Err(stop) => return Ok(Exit { status: None, stop: Some(stop), duration: begun.elapsed() }),
-    };
-    let margin = (end.duration_since(begun) / LEASE_SHARE).min(TERMINATE_TIME_MAX);
-    let mut job = Processes::new();
+    let (begun, mut job) = (Instant::now(), Processes::new());
     // Before the start, so that there is no moment in which only `recv` knows the job.
-    work.guard.watch(job, lease.certain_until(), end - margin / 2);
+    work.guard.watch(job, orders.borrow().deadline);
     let mut child = work.start(message, job, output)?;
     let group = Pid::from_child(&child);
     job.group = Some(group);
-    let (exited, timed) = (ends(group)?, lease.clone());
-    let stop = tokio::select! {
+    let exited = ends(group)?;
+    let cancel = tokio::select! {
         biased;
         ready = exited.readable() => ready.map(|_| None)?,
-        stop = keep(&mut lease, margin, (&work.guard, job), message) => Some(stop),
-        true = stopping(phase) => Some(Stop::Shutdown),
-        () = timed.certain_for(work.timeout.unwrap_or_default()), if work.timeout.is_some() => {
-            work.timeout.map(Stop::Timeout)
-        }
+        cause = until_cancelled(orders, &work.guard, job) => Some(cause),
     };
-    if lease.certain_until().is_none() && stop.is_some() {
-        job.suspend();
-    }
     // What a successful job leaves behind, such as a compressor behind a pipe, may finish.
-    if stop.is_some() || !has_succeeded(group)? {
-        let patience = match (stop, lease.certain_until().and(lease.end())) {
-            (_, None) => Duration::ZERO,
-            (Some(Stop::LeaseLost), Some(end)) => (end - margin / 2).duration_since(Instant::now()),
-            _ => TERMINATE_TIME_MAX,
-        };
-        let mut stopping = spawn_blocking(move || job.stop(patience));
-        let survivors = tokio::select! {
-            survivors = &mut stopping => survivors?,
-            () = follow(&mut lease, margin, &work.guard, job) => stopping.await?,
-        };
+    if cancel.is_some() || !has_succeeded(group)? {
+        let survivors = stop_processes(orders, &work.guard, job).await?;
         if survivors > 0 {
             let survivors = counted(survivors as u64, "program");
             note(format!("message {}: SIGKILL did not stop {survivors} of its job", message.id));
@@ -200,78 +160,55 @@ async fn run_command(
         }
         verdict
     });
-    let stop = stop.or(match verdict.await? {
+    let cancel = cancel.or(match verdict.await? {
         Verdict::Untouched => None,
-        Verdict::Killed => Some(Stop::LeaseLost),
-        Verdict::GuardGone => Some(Stop::Shutdown),
+        Verdict::Killed => Some(CancelCause::LeaseLost),
+        Verdict::GuardGone => Some(CancelCause::Stop),
     });
     // Only now, because the unreaped process keeps the number of its group from being reused.
-    Ok(Exit { status: Some(child.wait()?), stop, duration: begun.elapsed() })
+    let status = Some(child.wait()?);
+    Ok(Exit { status, stop: cancel.map(Stop::Cancelled), duration: begun.elapsed() })
 }
 
-/// Waits until the lease is certain and the rate allows a start. Returns the end of the lease.
-async fn may_start(
-    message: &Received,
-    lease: &mut Lease,
-    phase: &mut watch::Receiver<Phase>,
-) -> Result<Instant, Stop> {
-    let mut same = lease.clone();
-    let allowed = async {
-        lease.certain().await;
-        let may_start = message.start().await;
-        lease
-            .end()
-            .ok_or(Stop::LeaseLost)
-            .and_then(|end| may_start.then_some(end).ok_or(Stop::NotStarted))
-    };
+/// Passes the deadline to the guard, and waits until the orders may have changed.
+async fn pass_deadline(orders: &mut watch::Receiver<Orders>, guard: &Guard, job: Processes) {
+    guard.watch(job, orders.borrow_and_update().deadline);
     tokio::select! {
-        biased;
-        end = allowed => end,
-        () = same.ending() => Err(Stop::LeaseLost),
-        Ok(_) = phase.wait_for(|phase| *phase != Phase::Working) => Err(Stop::NotStarted),
+        Ok(()) = orders.changed() => {}
+        () = tokio::time::sleep(GUARD_CHECK_PAUSE) => {}
     }
 }
 
-/// Waits until running jobs are stopped. False: they never will be.
-pub(super) async fn stopping(phase: &mut watch::Receiver<Phase>) -> bool {
-    phase.wait_for(|phase| *phase == Phase::Stopping).await.is_ok()
-}
-
-/// Passes each confirmation of the lease to the guard. Returns when the lease is lost or has only
-/// `margin` left, or when the guard is gone.
-async fn keep(
-    lease: &mut Lease,
-    margin: Duration,
-    (guard, job): (&Guard, Processes),
-    of: &Received,
-) -> Stop {
-    let mut was_certain = true;
-    while let Some(end) = lease.end().filter(|end| *end - margin > Instant::now()) {
-        let certain_until = lease.certain_until();
-        guard.watch(job, certain_until, end - margin / 2);
-        if guard.is_gone() {
-            return Stop::Shutdown;
+/// Returns when the job is cancelled, or its guard is gone.
+async fn until_cancelled(
+    orders: &mut watch::Receiver<Orders>,
+    guard: &Guard,
+    job: Processes,
+) -> CancelCause {
+    loop {
+        if let Some(cause) = orders.borrow().cancel {
+            return cause;
+        } else if guard.is_gone() {
+            return CancelCause::Stop;
         }
-        if std::mem::replace(&mut was_certain, certain_until.is_some()) != was_certain {
-            let what = match was_certain {
-                true => "continues",
-                false => "is suspended until the cluster confirms its lease",
-            };
-            note(format!("message {}: its job {what}", of.id));
-        }
-        let next = certain_until.unwrap_or(Instant::now() + GUARD_CHECK_PAUSE).min(end - margin);
-        let _is_due = tokio::time::timeout_at(next, lease.changed()).await.is_err();
+        pass_deadline(orders, guard, job).await;
     }
-    Stop::LeaseLost
 }
 
-/// Like [`keep`], for a job that is being stopped. If the lease ends, the guard kills the job.
-async fn follow(lease: &mut Lease, margin: Duration, guard: &Guard, job: Processes) {
-    while let Some(end) = lease.end() {
-        guard.watch(job, lease.certain_until(), end - margin / 2);
-        lease.changed().await;
+/// Stops all processes of a job by its deadline. Returns how many still run.
+async fn stop_processes(
+    orders: &mut watch::Receiver<Orders>,
+    guard: &Guard,
+    job: Processes,
+) -> io::Result<usize> {
+    let patience = orders.borrow().deadline.duration_since(Instant::now()).min(TERMINATE_TIME_MAX);
+    let mut stopping = spawn_blocking(move || job.stop(patience));
+    loop {
+        tokio::select! {
+            survivors = &mut stopping => return Ok(survivors?),
+            () = pass_deadline(orders, guard, job) => {}
+        }
     }
-    guard.watch(job, None, Instant::now());
 }
 
 /// Whether a child that has exited did so with code 0. Does not reap it.

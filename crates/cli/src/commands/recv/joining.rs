@@ -85,9 +85,6 @@ fn options(args: &RecvArgs) -> SubscribeOptions {
         .start(args.from)
         // The checks of the command have refused what the user does not allow.
         .discard(true)
-        // Commands may run for long, so a message is fetched only when a command can start.
-        .prefetch(args.exec.is_some().then_some(0))
-        .isolate_suspects(args.exec.is_some())
         // Messages are dropped only when `recv` stops, which is no fault of theirs.
         .retry_dropped(false)
         .credit_messages(args.left(0).clamp(1, credit_max) as u32)

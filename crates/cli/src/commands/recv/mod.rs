@@ -9,6 +9,7 @@ mod peek;
 mod print;
 mod processes;
 pub(crate) mod reply;
+mod report;
 
 use std::time::Duration;
 
@@ -211,27 +212,25 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
 async fn receive(
     (args, target): (&RecvArgs, &Target),
     client: SwarmMq,
-    mut consumer: Consumer,
+    consumer: Consumer,
     mut ends: Ends,
     format: Format,
 ) -> Outcomes<u8> {
     let mut tally = Tally::default();
+    let mut open = None;
     let work = async {
-        match &args.exec {
-            Some(command) => {
-                let replier = args.reply.then(|| client.producer(Default::default()));
-                exec::run(
-                    args,
-                    (command, replier, target.variables()?),
-                    &mut consumer,
-                    &mut ends,
-                    format,
-                    &mut tally,
-                )
-                .await
-            }
-            None => print::run(args, &mut consumer, &mut ends, format, &mut tally).await,
-        }
+        let Some(command) = &args.exec else {
+            return print::run(args, open.insert(consumer), &mut ends, format, &mut tally).await;
+        };
+        let work = job::Work {
+            command: command.clone(),
+            group: args.group().to_owned(),
+            context: target.variables()?,
+            as_json: format == Format::Json,
+            guard: guard::Guard::start()?,
+            replier: args.reply.then(|| client.producer(Default::default())),
+        };
+        exec::run(args, work, consumer, &mut ends, &mut tally).await
     };
     let result = tokio::select! {
         result = work => result,
@@ -249,7 +248,9 @@ async fn receive(
     }
     // Messages without an acknowledgement return to the group at once, or, without a connection,
     // when their lease expires.
-    let _is_late = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_err();
+    if let Some(consumer) = open {
+        let _is_late = tokio::time::timeout(CLOSE_TIME_MAX, consumer.close()).await.is_err();
+    }
     let left = match result {
         Ok(End::Idle | End::TimeOut) => check_silence(&client, args, at_end).await,
         _ => rejection(at_end),

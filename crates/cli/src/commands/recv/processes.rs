@@ -20,9 +20,6 @@ pub(super) const MARKS: &str = "SWARMMQ_RUN";
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Longest wait for processes to exit after SIGKILL. It does not reach those of other users.
 const KILL_TIME_MAX: Duration = Duration::from_secs(2);
-/// Most searches for processes that others have started while they were being halted. Those of
-/// other users cannot be halted, and can start new ones for ever.
-const SEARCHES_MAX: usize = 4;
 
 /// Identifies the processes of one job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,36 +42,15 @@ impl Processes {
         format!("{:032x}", self.mark)
     }
 
-    /// Halts the process group at once, ahead of [`Processes::stop`], whose search takes time.
-    /// Halted processes remain the parents by which it finds others.
-    pub(super) fn suspend(&self) {
-        self.signal(&BTreeSet::new(), Signal::STOP);
-    }
-
-    /// Halts the processes outside the group too, and returns all. Cost: reads `/proc` twice.
-    pub(super) fn suspend_all(&self) -> BTreeSet<Identity> {
-        let mut halted = BTreeSet::new();
-        for _ in 0..SEARCHES_MAX {
-            let found = self.find(&halted);
-            if found.is_subset(&halted) {
-                break;
-            }
-            self.signal(&found, Signal::STOP);
-            halted = found;
-        }
-        halted
-    }
-
-    /// Lets the process group and the `halted` processes continue.
-    pub(super) fn resume(&self, halted: &BTreeSet<Identity>) {
-        self.signal(halted, Signal::CONT);
-    }
-
     /// Sends SIGTERM to all processes, and SIGKILL to those that still run after `patience`. With
     /// zero it sends only SIGKILL. Blocks until they have exited.
     ///
     /// Returns the number of processes that still run. Cost: reads `/proc` until then.
     pub(super) fn stop(&self, patience: Duration) -> usize {
+        if patience.is_zero() {
+            // The search takes time, and needs the processes as the parents of others.
+            self.signal(&BTreeSet::new(), Signal::STOP);
+        }
         let mut running = self.find(&BTreeSet::new());
         let begun = Instant::now();
         if !patience.is_zero() {

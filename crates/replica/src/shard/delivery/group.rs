@@ -257,11 +257,14 @@ impl GroupDelivery {
         items
     }
 
-    /// Lets the leases of a consumer that has departed end together at `until`. Returns the begun
-    /// messages that the log has to know with its departure.
+    /// Notes that a consumer has departed. Returns the begun messages that the log has to know with
+    /// its departure.
+    ///
+    /// * `until`: when its leases end together. `None`: they keep their ends.
     pub(super) fn depart(
         &mut self,
-        (now, until): (Instant, Instant),
+        now: Instant,
+        until: Option<Instant>,
         departure: &Departure,
     ) -> Vec<(Offset, Attempt)> {
         let Departure { holder: Holder { consumer, .. }, presumed, is_shared, .. } = *departure;
@@ -271,7 +274,11 @@ impl GroupDelivery {
             for (offsets, is_presumed) in [(Some(offsets), false), (presumed, true)] {
                 let loss = Some(Loss { is_shared, is_presumed });
                 self.change(offsets.unwrap_or_default(), |watch| {
-                    (watch.expires_at, watch.is_joint, watch.loss) = (until, true, loss);
+                    watch.loss = loss;
+                    if let Some(until) = until {
+                        watch.expires_at = until;
+                        watch.is_joint = true;
+                    }
                 });
             }
             self.lost.insert(consumer);

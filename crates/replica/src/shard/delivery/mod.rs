@@ -567,7 +567,7 @@ impl Delivery {
         if gives_back {
             self.returns.push((state, &key), run.recall_all(consumer), &mut self.needs);
         } else if !self.bugs.has(Bug::ReturnOneByOne) {
-            self.needs.begin(&key, &run.depart((now.monotonic, until), departure));
+            self.needs.begin(&key, &run.depart(now.monotonic, Some(until), departure));
         }
         self.active.insert(key.clone());
         // Also if its leases are ending: that may never be committed.
@@ -581,6 +581,22 @@ impl Delivery {
             (false, _) => {}
         }
         may_hold
+    }
+
+    /// Stops the deliveries to a consumer that may live, and notes which of its messages are to
+    /// blame if its leases run out. The log does not learn of it: a later leader grants full
+    /// leases, as to every consumer that it cannot see.
+    pub(super) fn fall_silent(&mut self, now: Now, state: &State, departure: &Departure) {
+        let Holder { consumer, order } = departure.holder;
+        let key = (departure.address.clone(), departure.group.clone());
+        let Some(run) = self.runs.get_mut(&key).filter(|run| !run.is_superseded(consumer, order))
+        else {
+            return;
+        };
+        let unsent = run.disconnect(consumer, &mut self.needs.refunds);
+        self.returns.push((state, &key), unsent, &mut self.needs);
+        self.needs.begin(&key, &run.depart(now.monotonic, None, departure));
+        self.active.insert(key);
     }
 
     /// Lets a consumer that has departed keep its leases. Returns the event that tells later

@@ -15,7 +15,7 @@ use bytes::BytesMut;
 use swarmmq_admin::frame::Frame;
 use swarmmq_model::history::Position;
 use swarmmq_protocol::{
-    frame::Welcome,
+    handshake::ClientReady,
     id::{Offset, ShardId},
     time::Instant,
 };
@@ -41,10 +41,10 @@ pub enum Actor {
 }
 
 impl Actor {
-    pub(super) fn opened(&mut self, now: Instant, welcome: &Welcome, out: &mut BytesMut) {
+    pub(super) fn opened(&mut self, now: Instant, ready: &ClientReady, out: &mut BytesMut) {
         match self {
-            Self::Publisher(publisher) => publisher.opened(welcome, out),
-            Self::Worker(worker) => worker.session.connected(now),
+            Self::Publisher(publisher) => publisher.opened(&ready.welcome, out),
+            Self::Worker(worker) => worker.session.connected(now, ready.features),
             Self::Puller(_) | Self::Administrator(_) => {}
         }
     }

@@ -1,5 +1,8 @@
 //! An application with one subscription that works on messages, and ends each job with a random
 //! one of the settlements that its run allows.
+//!
+//! One that extends its leases drives the worker that ships. Any other takes its messages by hand,
+//! and works on whatever becomes of their leases.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,8 +17,9 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_seal::Opener;
-use swarmmq_session::consumer::{
-    Consumer, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult,
+use swarmmq_session::{
+    consumer::{Consumer, ConsumerConfig, Delivery, Handout, SettleResolution, SettleResult},
+    worker::{self, Action, JobId, WorkerConfig},
 };
 
 use super::{position, time_of};
@@ -28,6 +32,9 @@ use crate::{
 pub const LONG_PAUSE: Duration = Duration::from_hours(1);
 /// By how much the clocks of the nodes may disagree about the end of a pause.
 pub(super) const CLOCK_ERROR: Duration = Duration::from_millis(20);
+
+/// What the model calls a release.
+const GIVEN_BACK: Settlement = Settlement::Defer(Duration::ZERO);
 
 /// What a worker does.
 #[derive(Clone, Debug)]
@@ -65,21 +72,30 @@ pub struct Job {
     pub begun: Duration,
     /// When its start was requested and granted. `None`: not yet, or its group had no rate.
     pub started: Option<(Duration, Duration)>,
+    /// Until when the worker has let its handler run, under a lease that the leader had extended.
+    pub ran_until: Duration,
     /// How and when the application settled it.
     pub settled: Option<(Settlement, Duration)>,
     /// What it was told about that, and when.
     pub resolved: Option<(Outcome, Duration)>,
 }
 
-/// A job that waits until the rate of its group lets it start.
+/// A job that is not settled.
 #[derive(Debug)]
-struct Waiting {
+struct Open {
+    /// Its place in [`Worker::jobs`].
     index: usize,
     handout: Handout,
     length: Duration,
-    /// When it requests its start, or has done so.
-    requests_at: Instant,
-    has_requested: bool,
+    /// When its handler ends. `None`: that does not run.
+    ends_at: Option<Instant>,
+    /// What the model calls the result of its handler.
+    result: Settlement,
+    /// From when on the worker hears of its lease. Some processes are stalled.
+    reported_from: Option<Instant>,
+    requested_at: Option<Instant>,
+    /// The end of its lease as it arrived. That may have been on its way for any time.
+    first_end: Option<Instant>,
 }
 
 /// One consuming process.
@@ -95,19 +111,17 @@ pub struct Worker {
     pub session: Consumer,
     opener: Opener,
     rng: Rng,
-    /// End, index and handout of the jobs that run.
-    running: Vec<(Instant, usize, Handout)>,
-    waiting: Vec<Waiting>,
-    /// Since when the session may have had messages ready. `None`: the application waits.
-    buffered_since: Option<Instant>,
-    /// For how long the last delivery of each message had waited in the gateway.
-    parked: BTreeMap<Position, Duration>,
+    /// `None`: it takes its messages by hand.
+    machine: Option<worker::Worker>,
+    open: BTreeMap<JobId, Open>,
+    /// When each message that the session holds can have reached the gateway.
+    arrivals: BTreeMap<Position, Duration>,
 }
 
 impl Worker {
     /// Creates a process. `name` must differ for every process.
     pub fn new(name: u64, behaviour: Behaviour, opener: Opener, mut rng: Rng) -> Self {
-        let session = Consumer::new(ConsumerConfig {
+        let mut session = Consumer::new(ConsumerConfig {
             tag: 1,
             subscription: 1,
             consumer: ConsumerId(u128::from_be_bytes(rng.bytes())),
@@ -119,18 +133,24 @@ impl Worker {
             credit_bytes: 1 << 20,
             extend: behaviour.extends,
         });
-        let (jobs, running) = (Vec::new(), Vec::new());
+        let slots = behaviour.parallel as u32;
+        let config =
+            WorkerConfig { slots, grace: Duration::ZERO, job_timeout: None, cleanup: None };
+        let machine = behaviour.extends.then(|| worker::Worker::new(config));
+        // The others fetch ahead.
+        if machine.is_some() && rng.chance(500) {
+            session.set_job_slots(slots);
+        }
         Self {
             name,
             behaviour,
-            jobs,
+            jobs: Vec::new(),
             session,
             opener,
             rng,
-            running,
-            waiting: Vec::new(),
-            buffered_since: None,
-            parked: BTreeMap::new(),
+            machine,
+            open: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
         }
     }
 
@@ -146,7 +166,12 @@ impl Worker {
             Frame::Deliver(deliver) => {
                 for item in deliver.items.iter().flat_map(DeliverItem::singles) {
                     let waited = self.behaviour.lease.saturating_sub(item.lease);
-                    self.parked.insert(position(item.shard, item.offset), waited);
+                    let at = time_of(now).saturating_sub(waited);
+                    let earliest =
+                        self.arrivals.entry(position(item.shard, item.offset)).or_insert(at);
+                    let is_held =
+                        session.held().any(|id| (id.shard, id.offset) == (item.shard, item.offset));
+                    *earliest = if is_held { at.min(*earliest) } else { at };
                 }
                 session.on_deliver(now, deliver);
             }
@@ -160,28 +185,19 @@ impl Worker {
     }
 
     pub(super) fn pump(&mut self, now: Instant, is_open: bool, out: &mut BytesMut) {
-        while let Some(at) = self.running.iter().position(|(end, ..)| *end <= now) {
-            let (_, index, handout) = self.running.remove(at);
-            let (action, settlement) = draw_settlement(&self.behaviour, &mut self.rng, now);
-            self.jobs[index].settled = Some((settlement, time_of(now)));
-            self.session.settle(handout, action, String::new(), index as u64);
-        }
-        while self.running.len() + self.waiting.len() < self.behaviour.parallel {
+        self.end_handlers(now);
+        self.drive(now);
+        while self.open.len() < self.behaviour.parallel {
             let Some(delivery) = self.session.next_delivery(1) else {
-                self.buffered_since = None;
                 self.session.wait(now);
                 break;
             };
-            self.begin(now, &delivery);
-        }
-        for job in self.waiting.iter_mut().filter(|it| it.requests_at <= now && !it.has_requested) {
-            (job.requests_at, job.has_requested) = (now, true);
-            self.session.request_start(job.handout);
+            self.fetch(now, &delivery);
+            self.drive(now);
         }
         if is_open {
             self.session.pump(now, out);
         }
-        self.start_jobs(now);
         let mut resolutions = Vec::new();
         self.session.take_resolutions(&mut resolutions);
         for resolution in resolutions.into_iter().flat_map(SettleResolution::singles) {
@@ -194,28 +210,86 @@ impl Worker {
         }
     }
 
-    /// Follows the responses to starts. A job without a lease ends at once.
-    fn start_jobs(&mut self, now: Instant) {
-        let starts = self.session.take_starts();
-        for mut job in std::mem::take(&mut self.waiting) {
-            match starts.iter().find(|(of, _)| *of == job.handout) {
-                Some((_, true)) => {
-                    self.jobs[job.index].started = Some((time_of(job.requests_at), time_of(now)));
-                    self.running.push((now + job.length, job.index, job.handout));
+    fn end_handlers(&mut self, now: Instant) {
+        let ended = self.open.iter().filter(|(_, open)| open.ends_at.is_some_and(|at| at <= now));
+        for id in Vec::from_iter(ended.map(|(id, _)| *id)) {
+            let (action, result) = draw_settlement(&self.behaviour, &mut self.rng, now);
+            self.stop_handler(now, id, result);
+            match &mut self.machine {
+                Some(machine) => {
+                    machine.finish(id, worker::Settlement { action, reason: String::new() });
                 }
-                _ if self.session.lease(job.handout).is_none() => {
-                    self.running.push((now, job.index, job.handout));
-                }
-                Some((_, false)) => {
-                    (job.requests_at, job.has_requested) = (now + Duration::from_millis(50), false);
-                    self.waiting.push(job);
-                }
-                None => self.waiting.push(job),
+                None => self.settle(now, id, action),
             }
         }
     }
 
-    fn begin(&mut self, now: Instant, delivery: &Delivery) {
+    fn stop_handler(&mut self, now: Instant, id: JobId, result: Settlement) {
+        self.note_running(now);
+        let open = self.open.get_mut(&id).expect("it runs");
+        open.ends_at = None;
+        open.result = result;
+    }
+
+    /// Notes that the handlers have run until now, where the leader has vouched for that.
+    fn note_running(&mut self, now: Instant) {
+        for open in self.open.values().filter(|open| open.ends_at.is_some()) {
+            let end = self.session.lease(open.handout).map(|lease| lease.end);
+            if end > open.first_end {
+                self.jobs[open.index].ran_until = time_of(now);
+            }
+        }
+    }
+
+    /// Passes the session's news to the worker, and does what that says.
+    fn drive(&mut self, now: Instant) {
+        let Some(mut machine) = self.machine.take() else { return };
+        for (handout, is_granted) in self.session.take_starts() {
+            let job = self.open.iter().find(|(_, open)| open.handout == handout);
+            job.into_iter().for_each(|(id, _)| machine.on_start_response(*id, is_granted));
+        }
+        loop {
+            for (id, open) in &mut self.open {
+                if let Some(from) = open.reported_from.as_mut().filter(|from| **from <= now) {
+                    *from = Instant(0);
+                    machine.set_lease(*id, self.session.lease(open.handout));
+                }
+            }
+            let Some((id, action)) = machine.poll(now) else { break };
+            let open = self.open.get_mut(&id).expect("the worker has the same jobs");
+            match action {
+                Action::Begin => {
+                    self.session.follow(open.handout);
+                    open.reported_from.get_or_insert(now);
+                }
+                Action::RequestStart => {
+                    self.session.request_start(open.handout);
+                    open.requested_at = Some(now);
+                }
+                Action::Start { .. } => {
+                    open.ends_at = Some(now + open.length);
+                    let granted = open.requested_at.map(|at| (time_of(at), time_of(now)));
+                    self.jobs[open.index].started = granted;
+                }
+                Action::Cancel(_) => {
+                    self.stop_handler(now, id, GIVEN_BACK);
+                    machine.finish(id, worker::Settlement::ACK);
+                }
+                Action::Settle(settlement) => self.settle(now, id, settlement.action),
+                Action::MoveDeadline(_) | Action::Abandon => {}
+            }
+        }
+        self.note_running(now);
+        self.machine = Some(machine);
+    }
+
+    fn settle(&mut self, now: Instant, id: JobId, action: SettleAction) {
+        let Open { index, handout, result, .. } = self.open.remove(&id).expect("it is open");
+        self.jobs[index].settled = Some((result, time_of(now)));
+        self.session.settle(handout, action, String::new(), index as u64);
+    }
+
+    fn fetch(&mut self, now: Instant, delivery: &Delivery) {
         let Behaviour { address, lease, mix, until, .. } = &self.behaviour;
         let opened = self.opener.open_from(address, &delivery.sealed);
         let body = opened.expect("a delivered message can be decrypted").body;
@@ -229,29 +303,32 @@ impl Worker {
         self.session.begin(now, delivery.handout());
         let (index, handout) = (self.jobs.len(), delivery.handout());
         let length = Duration::from_millis(millis);
-        if delivery.start_within.is_zero() {
-            self.running.push((now + length, index, handout));
-        } else {
-            // Some processes are stalled.
-            let stall_ms = if self.rng.below(3) == 0 { self.rng.between(1, 1500) } else { 0 };
-            let requests_at = now + Duration::from_millis(stall_ms);
-            self.waiting.push(Waiting {
-                index,
-                handout,
-                length,
-                requests_at,
-                has_requested: false,
-            });
-        }
+        let id = match &mut self.machine {
+            Some(machine) => machine.fetch(delivery.start_within),
+            None => JobId(index as u64),
+        };
+        let is_stalled = !delivery.start_within.is_zero() && self.rng.below(3) == 0;
+        let stall = is_stalled.then(|| Duration::from_millis(self.rng.between(1, 1500)));
+        let open = Open {
+            index,
+            handout,
+            length,
+            ends_at: self.machine.is_none().then_some(now + length),
+            result: GIVEN_BACK,
+            reported_from: stall.filter(|_| self.machine.is_some()).map(|stall| now + stall),
+            requested_at: None,
+            first_end: self.session.lease(handout).map(|lease| lease.end),
+        };
+        self.open.insert(id, open);
         let position = position(delivery.id.shard, delivery.id.offset);
-        let received = time_of(*self.buffered_since.get_or_insert(now));
         self.jobs.push(Job {
             message: super::number_of(&body),
             position,
             attempt: 1 + delivery.failures,
-            arrived: received.saturating_sub(self.parked[&position]),
+            arrived: self.arrivals[&position],
             begun: time_of(now),
             started: None,
+            ran_until: Duration::ZERO,
             settled: None,
             resolved: None,
         });
@@ -259,8 +336,9 @@ impl Worker {
 
     pub(super) fn next_wake(&self, is_open: bool) -> Option<Instant> {
         let session = self.session.next_wake().filter(|_| is_open);
-        let requests = self.waiting.iter().filter(|it| !it.has_requested).map(|it| it.requests_at);
-        self.running.iter().map(|(end, ..)| *end).chain(requests).chain(session).min()
+        let machine = self.machine.as_ref().and_then(worker::Worker::next_wake);
+        let of_job = |open: &Open| [open.ends_at, open.reported_from.filter(|from| from.0 > 0)];
+        self.open.values().flat_map(of_job).chain([session, machine]).flatten().min()
     }
 }
 
@@ -283,7 +361,7 @@ pub(super) fn draw_settlement(
         }
         5 if has(Verb::RetryLate) => nack(LONG_PAUSE),
         6 if has(Verb::RetryLate) => defer(LONG_PAUSE),
-        7..9 if has(Verb::Release) => (SettleAction::Release, Settlement::Defer(Duration::ZERO)),
+        7..9 if has(Verb::Release) => (SettleAction::Release, GIVEN_BACK),
         9 if has(Verb::Release) => defer(short),
         10..13 if has(Verb::DeadLetter) => (SettleAction::DeadLetter, Settlement::DeadLetter),
         _ => (SettleAction::Ack, Settlement::Ack),
