@@ -6,10 +6,11 @@ use swarmmq_protocol::{
     envelope::samples,
     error::Outcome::{Failed, Ok as Done, Unknown},
     frame::{
-        DeliverItem, Frame, FrameReader,
+        Deliver, DeliverItem, Frame, FrameReader, LeaseLost,
         SettleAction::{Ack, DeadLetter, Release},
-        SettledRun,
+        SettleItem, Settled, SettledRun,
     },
+    limits::BATCH_MESSAGES_MAX,
 };
 
 const TAG: u16 = 7;
@@ -989,7 +990,5 @@ fn credit_used_by_a_repeated_delivery_is_returned() {
     assert_eq!(rig.step(Input::Deliver(&again)), [Out::Credit(5, 500)]);
 }
 
-#[path = "consumer_closing_tests.rs"]
 mod closing;
-#[path = "consumer_pair_tests.rs"]
 mod pair;
