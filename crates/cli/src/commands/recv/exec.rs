@@ -53,6 +53,8 @@ struct Commands<'a> {
     finished: u64,
     /// Why `recv` ends. `None`: it starts new jobs.
     end: Option<Outcomes<End>>,
+    /// That is the end of its guard, and no signal has arrived since.
+    has_lost_guard: bool,
     is_ending: watch::Sender<bool>,
     output: Writer,
     tally: &'a mut Tally,
@@ -85,6 +87,7 @@ pub(super) async fn run(
         settling: BTreeMap::new(),
         finished: 0,
         end: None,
+        has_lost_guard: false,
         is_ending: watch::Sender::new(false),
         tally,
     };
@@ -135,6 +138,11 @@ impl Commands<'_> {
                 biased;
                 () = stops.next() => match (is_working, self.running.is_empty()) {
                     (true, _) => self.stop(Ok(End::Signal)),
+                    // A signal to all processes of a service can reach the guard first.
+                    (false, _) if self.has_lost_guard => {
+                        self.has_lost_guard = false;
+                        self.end = Some(Ok(End::Signal));
+                    }
                     (false, false) => self.jobs.stop_now(),
                     (false, true) => return,
                 },
@@ -189,11 +197,6 @@ impl Commands<'_> {
             JobEvent::Settled { job, result, .. } => {
                 if let Some(report) = self.settling.remove(&job) {
                     self.report(report.settled(result));
-                }
-                // Only now, because a signal to all processes of a service also ends the guard.
-                if self.work.guard.is_gone() && self.end.is_none() {
-                    let message = "the process that guards the commands was killed";
-                    self.stop(Err(Failure::local(message, "start the worker again")));
                 }
             }
             JobEvent::Skipped(error) => self.tally.unopened.report("dead-lettered", error),
@@ -251,6 +254,11 @@ impl Commands<'_> {
                 self.finish(job, report);
             }
         }
+        if self.work.guard.is_gone() && self.end.is_none() {
+            self.has_lost_guard = true;
+            let message = "the process that guards the commands was killed";
+            self.stop(Err(Failure::local(message, "start the worker again")));
+        }
         if self.end.is_some() {
             self.give_back_undecided();
         }
@@ -267,8 +275,7 @@ impl Commands<'_> {
     /// An undecided job has a slot of the worker, but runs no command.
     fn set_slots(&mut self) {
         let undecided = self.undecided.len() as u64;
-        let may_start = undecided < NOT_RUN_MAX.into() && !self.work.guard.is_gone();
-        let free = if may_start { self.args.parallel.into() } else { 0 };
+        let free = if undecided < NOT_RUN_MAX.into() { self.args.parallel.into() } else { 0 };
         self.jobs.set_slots(self.args.left(self.finished).min(undecided + free) as u32);
     }
 
