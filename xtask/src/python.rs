@@ -119,7 +119,9 @@ fn compare_with_rabbitmq(options: &[&str]) -> Result<(), String> {
     }
     let tools = install(&step::program(None)?, "release", &folder().join("wheels"))?;
     let mut comparison = python_of(&tools);
-    comparison.args(["-u", "judge", "--rabbitmq"]).arg(&rabbitmq);
+    // Elsewhere, so that its fork server imports the installed package.
+    comparison.current_dir(folder()).arg("-u").arg(root().join("crates/python/judge"));
+    comparison.arg("--rabbitmq").arg(&rabbitmq);
     execute(comparison.arg("--binary").arg(tools.join("bin/swarmmq")).args(options))
 }
 
