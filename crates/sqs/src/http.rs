@@ -1,9 +1,8 @@
-//! Connections, authentication, limits and metrics.
+//! Connections, authentication and limits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    fmt::Write,
     pin::{Pin, pin},
     sync::{
         Arc, Mutex, Weak,
@@ -39,6 +38,7 @@ use crate::{
     error::{self, Fault, Result},
     forwarding::{Background, Counts},
     health,
+    metrics::Metrics,
     names::{self, Service},
     now_ms, queues, random_uuid,
     signature::Claim,
@@ -605,31 +605,18 @@ impl Server {
 
     /// In the text format of Prometheus.
     fn metrics(&self) -> String {
-        let mut out = "# TYPE swarmmq_sqs_request_seconds summary\n".to_owned();
-        let mut put = |line: std::fmt::Arguments<'_>| {
-            writeln!(out, "{line}").expect("a string takes everything")
-        };
-        for ([action, code], (count, time)) in lock(&self.requests).iter() {
-            let labels = format!("{{action=\"{action}\",code=\"{code}\"}}");
-            put(format_args!("swarmmq_sqs_request_seconds_count{labels} {count}"));
-            put(format_args!("swarmmq_sqs_request_seconds_sum{labels} {}", time.as_secs_f64()));
-        }
-        put(format_args!("# TYPE swarmmq_sqs_forwardings_total counter"));
-        for (code, count) in lock(&self.forwarded).iter() {
-            put(format_args!("swarmmq_sqs_forwardings_total{{code=\"{code}\"}} {count}"));
-        }
         let callers = self.callers();
         let tenants = callers.tenants();
         let sum = |of: fn(&Buffered) -> &AtomicUsize| {
             tenants.iter().map(|it| of(&it.buffered).load(Relaxed)).sum()
         };
-        for (name, value) in [
-            ("connections", self.connections.load(Relaxed)),
-            ("request_bytes", sum(|it| &it.requests)),
-            ("response_bytes", sum(|it| &it.responses)),
-        ] {
-            put(format_args!("# TYPE swarmmq_sqs_{name} gauge\nswarmmq_sqs_{name} {value}"));
-        }
-        out
+        let metrics = Metrics {
+            requests: lock(&self.requests).clone(),
+            forwardings: lock(&self.forwarded).clone(),
+            connections: self.connections.load(Relaxed),
+            request_bytes: sum(|it| &it.requests),
+            response_bytes: sum(|it| &it.responses),
+        };
+        metrics.into_text().expect("the names and texts are valid")
     }
 }

@@ -19,6 +19,7 @@ mod forwarding;
 mod health;
 mod http;
 mod message;
+mod metrics;
 mod moving;
 mod names;
 mod publishing;
