@@ -11,6 +11,7 @@
 
 pub mod access;
 pub mod address;
+pub mod address_limits;
 pub mod dead_letter;
 pub mod export;
 pub mod format;

@@ -51,6 +51,21 @@ pub(crate) fn complete(sides: Sides<'_>) -> Definitions {
     all
 }
 
+/// Looks up the settings that an address or a wildcard of a completed file has after `apply`.
+pub(crate) fn values_after<'a>(
+    sides: Sides<'a>,
+    name: &str,
+) -> impl Fn(&str) -> Option<&'a Scalar> + use<'a> {
+    let wanted = sides.wanted.addresses.get(name);
+    // A wildcard loses the lines that its table lacks.
+    let kept = sides.present.addresses.get(name).filter(|_| !name.ends_with('>'));
+    let defaults = Defaults::of(sides, name);
+    move |key| {
+        let own = wanted.into_iter().chain(kept).find_map(|table| table.settings.get(key));
+        own.or_else(|| defaults.value(key))
+    }
+}
+
 fn add_lines(all: &mut Definitions, name: &str, lines: Lines) {
     if lines.is_empty() {
         return;

@@ -105,7 +105,10 @@ pub(crate) struct PrincipalDefinition {
 
 /// A value as it stands on the command line.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-#[serde(untagged, expecting = "a text, a number, true or false; put names with dots in quotes")]
+#[serde(
+    untagged,
+    expecting = "this is no setting: put a name with dots in quotes, as in [addresses.\"shop.orders\"]"
+)]
 pub(crate) enum Scalar {
     Flag(bool),
     Whole(i64),

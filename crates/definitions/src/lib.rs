@@ -14,6 +14,7 @@ mod differences;
 mod error;
 mod file;
 mod groups;
+mod limits;
 mod options;
 mod plan;
 mod principals;

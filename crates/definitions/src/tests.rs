@@ -222,6 +222,41 @@ fn mistakes_and_impossible_changes_give_no_plan() {
 }
 
 #[test]
+fn a_value_that_a_node_would_refuse_gives_no_plan() {
+    let cluster = state("settings = { 'cluster.shards' = 16, 'consumer.lease_max' = '12h' }");
+    for (line, why) in [
+        ("backoff = '5m'", "backoff-max, which is 1m"),
+        ("lease = '13h'", "at most 12h"),
+        ("lease = '1ms'", "at least"),
+        ("message-bytes = '32MiB'", "16MiB"),
+        ("delay = '400d'", "366d"),
+        ("dedup-window = '60d'", "deduplication window"),
+        ("expire-after = '1s'", "at least 10s"),
+        ("min-age = '2h', max-age = '1h'", "below min-age"),
+    ] {
+        for name in ["x", "x.>"] {
+            let wanted = format!("addresses.'{name}' = {{ {line} }}");
+            let error = format!("{:?}", planned(&wanted, &cluster, false).unwrap_err());
+            assert!(error.contains(why), "{wanted}: {error}");
+        }
+    }
+    assert!(planned("addresses.x = { order = 'none', shards = 17 }", &cluster, false).is_err());
+}
+
+#[test]
+fn a_value_may_fit_only_because_of_another_table() {
+    let cluster = state("settings = {}\naddresses.'old.>'.backoff-max = '1h'");
+    for wanted in [
+        "addresses.'old.x'.backoff = '5m'",
+        "addresses = { 'new.>'.backoff-max = '1h', 'new.x'.backoff = '5m' }",
+        "settings.'consumer.lease_max' = '1d'\naddresses.x.lease = '13h'",
+        "addresses = { x = { delay = '1m', expired = 'dead-letter' }, 'x.dlq'.max-age = '1d' }",
+    ] {
+        assert!(!steps_of(wanted, &cluster).is_empty(), "{wanted}");
+    }
+}
+
+#[test]
 fn a_line_that_a_table_lacks_returns_to_its_default() {
     let table: [(&str, &[&str]); 7] = [
         (LARGER, &[]),
@@ -426,4 +461,15 @@ fn an_export_is_read_back_unless_it_is_cut_off() {
     assert_eq!(file(&export), file(LARGER));
     let cut = &export[..export.rfind("\n[").unwrap()];
     assert!(Definitions::parse(cut, Syntax::Toml).is_err());
+}
+
+#[test]
+fn the_example_of_the_guide_gives_a_plan() {
+    let page = include_str!("../../../docs/guides/definitions.md");
+    let example = page.split("```toml").nth(1).unwrap().split("```").next().unwrap();
+    let options = Options { prune: false, keyrings: Some("keys".as_ref()), parse_start };
+
+    let steps = words(&Plan::new(&file(example), &state("settings = {}"), options).unwrap().steps);
+
+    assert!(steps.contains(&"group set shop.orders billing --rate=100/s".to_owned()), "{steps:?}");
 }

@@ -253,8 +253,21 @@ async fn check_losses(
     changes: &Settings,
     discard: Discard,
 ) -> Outcomes<()> {
+    for action in losses(client, address, changes).await? {
+        discard.allow(action).await?;
+    }
+    Ok(())
+}
+
+/// The ways in which `changes` would delete stored messages, in words.
+pub(crate) async fn losses(
+    client: &SwarmMq,
+    address: &Address,
+    changes: &Settings,
+) -> Outcomes<Vec<String>> {
+    let mut actions = Vec::new();
     if !loss::can_delete(changes) {
-        return Ok(());
+        return Ok(actions);
     }
     let when = |age| format!(", as soon as they are {} old", parse::time_span(age));
     for (cause, count) in loss::losses(&info(client, address).await?, changes) {
@@ -270,7 +283,7 @@ async fn check_losses(
                 format!("delete up to {count} that {address} keeps for replay beyond {limit} bytes")
             }
         };
-        discard.allow(action).await?;
+        actions.push(action);
     }
-    Ok(())
+    Ok(actions)
 }

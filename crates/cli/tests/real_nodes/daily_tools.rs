@@ -73,6 +73,22 @@ fn exported_definitions_make_another_cluster_equal() {
 }
 
 #[test]
+fn a_plan_shows_what_a_setting_would_delete_and_then_makes_no_change() {
+    let dev = Dev::up();
+    run(&dev, "send kept hello");
+    fs::write(dev.path("all.toml"), "addresses = { added = {}, kept.max-age = '1h' }").unwrap();
+
+    let discards = &run(&dev, "apply all.toml --dry-run")["discards"];
+    let refused = dev.run(&["apply", "all.toml", "--yes"]);
+
+    assert!(discards[0].as_str().unwrap().contains("1 message of kept"), "{discards}");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(run(&dev, "export")["addresses"].get("added").is_none());
+    run(&dev, "apply all.toml --discard --yes");
+    run(&dev, "apply all.toml --check");
+}
+
+#[test]
 fn a_long_plan_prints_address_by_address_and_is_applied_whole() {
     let dev = Dev::up();
     let names = Vec::from_iter((100..200).map(|number| format!("q{number}")));

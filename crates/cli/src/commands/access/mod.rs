@@ -47,8 +47,8 @@ enum AccessCommand {
     Add {
         /// Name of the principal
         name: String,
-        /// VERB:PREFIX; verbs are publish, consume, settle, admin, and use for the first three; the
-        /// prefix * is every address
+        /// VERB:PREFIX; verbs are publish, consume, settle, observe, admin, and use for the first
+        /// three; the prefix * is every address
         #[arg(long, value_name = "RULE")]
         allow: Vec<String>,
         /// NAME=NUMBER; names are connections, messages-per-second, bytes-per-second,

@@ -19,6 +19,9 @@ use crate::support::{
 /// Steps that have to succeed for each one that runs at a time.
 const SUCCESSES_PER_PLACE: usize = 16;
 
+pub(super) const DISCARD_HINT: &str =
+    "if these messages are not needed, run `apply` with --discard, and --yes in a script";
+
 /// Runs all `steps` with `run_step`. After a failure it finishes those that are under way, and
 /// begins no further one.
 pub(super) async fn execute(
@@ -108,9 +111,7 @@ fn hint(step: &Step, failure: &Failure) -> String {
         "exists" if !matches!(step, Step::Group(..)) => {
             "it was created since the plan was made: run `apply` again"
         }
-        "would_discard" => {
-            "if these messages are not needed, run that command with --discard and --yes, then `apply` again"
-        }
+        "would_discard" => DISCARD_HINT,
         _ => &failure.hint,
     }
     .to_owned()

@@ -37,7 +37,7 @@ const FILE_BYTES_MAX: usize = 64 << 20;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ApplyArgs {
     /// A file as `swarmmq export` prints it, in JSON if its name ends in .json; a line that a table
-    /// lacks returns to its default
+    /// lacks returns to its default. The format is in docs/guides/definitions.md
     file: PathBuf,
     /// Only print the plan; change nothing
     #[arg(long)]
@@ -65,6 +65,8 @@ struct Proposal {
     plan: Plan,
     /// The messages that each removal takes, by its command.
     counts: BTreeMap<String, u64>,
+    /// What a changed setting would delete, by its command.
+    losses: BTreeMap<String, String>,
     /// What the steps do that needs a yes, in words.
     consequences: Vec<String>,
 }
@@ -80,15 +82,19 @@ impl Proposal {
         let not_in_file = commands(&self.plan.not_in_file);
         if as_json {
             let removed: u64 = self.counts.values().sum();
-            return print(
-                &json!({"plan": planned, "not_in_file": not_in_file, "messages": removed}),
-            );
+            return print(&json!({
+                "plan": planned,
+                "not_in_file": not_in_file,
+                "messages": removed,
+                "discards": Vec::from_iter(self.losses.values()),
+            }));
         }
         print_line(format!("plan: {}", self.changes()));
         for command in planned {
-            print_line(match self.counts.get(&command) {
-                Some(count) => format!("  {command}  # removes {}", messages(*count)),
-                None => format!("  {command}"),
+            print_line(match (self.counts.get(&command), self.losses.get(&command)) {
+                (Some(count), _) => format!("  {command}  # removes {}", messages(*count)),
+                (None, Some(loss)) => format!("  {command}  # needs --discard to {loss}"),
+                (None, None) => format!("  {command}"),
             });
         }
         if !not_in_file.is_empty() {
@@ -138,6 +144,10 @@ pub(crate) async fn run(
         client.close().await;
         return Ok(0);
     }
+    if let Some(loss) = proposal.losses.values().next().filter(|_| !args.discard) {
+        let message = format!("the plan would {loss}; nothing was changed");
+        return Err(Failure::new(1, "would_discard", message, execution::DISCARD_HINT));
+    }
     let master = match steps.iter().any(Step::needs_master_key) {
         true => Some(connect_as_master(args, target).await?),
         false => None,
@@ -170,7 +180,7 @@ fn unchanged(failure: Failure) -> Failure {
 fn read(args: &ApplyArgs) -> Outcomes<Definitions> {
     let name = args.file.display();
     let text = swarmmq_text::read_file(&args.file, FILE_BYTES_MAX).map_err(|error| {
-        Failure::usage(format!("{name}: {error}"), "`swarmmq export` prints a valid file")
+        Failure::usage(format!("{name}: {error}"), "name a text file with definitions")
     })?;
     let is_json = args.file.extension().is_some_and(|ending| ending == "json");
     let parsed = Definitions::parse(&text, if is_json { Syntax::Json } else { Syntax::Toml });
@@ -202,7 +212,8 @@ async fn propose(args: &ApplyArgs, client: &SwarmMq, file: &Definitions) -> Outc
         let removed = messages(counts.values().sum());
         consequences.push(format!("remove {removed} and all that arrive until then"));
     }
-    Ok(Proposal { plan, counts, consequences })
+    let losses = state::find_losses(client, &plan.steps).await?;
+    Ok(Proposal { plan, counts, losses, consequences })
 }
 
 fn refuse_existing_keyrings(steps: &[Step]) -> Outcomes<()> {

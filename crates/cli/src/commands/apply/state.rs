@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use futures_util::TryStreamExt;
 use swarmmq_admin::access::{AccessRequest, PrincipalInfo};
 use swarmmq_client::{AdminRequest, AdminResponse, Code, SwarmMq};
-use swarmmq_definitions::{Definitions, State, Step, addresses_to_read};
+use swarmmq_definitions::{AddressAction, Definitions, State, Step, addresses_to_read};
 use swarmmq_protocol::id::Address;
 
 use crate::support::{
+    address_change::losses,
     addresses::{SoFar, address, count, dead_letter_count, info},
     definitions::file_failure,
     output::Outcomes,
@@ -131,4 +132,23 @@ async fn count_removed(client: &SwarmMq, removal: &Step) -> Outcomes<u64> {
         }
         Step::Setting(_) | Step::Access(..) => Ok(0),
     }
+}
+
+/// What the changed settings of `steps` would delete, in words, by their commands.
+pub(super) async fn find_losses(
+    client: &SwarmMq,
+    steps: &[Step],
+) -> Outcomes<BTreeMap<String, String>> {
+    let requests = steps.iter().filter_map(|step| {
+        let Step::Address(address, AddressAction::Set { settings, .. }) = step else { return None };
+        Some(async move {
+            // The dead letters of an address that the plan creates.
+            let found =
+                unless_refused(losses(client, address, settings).await, Code::NoSuchAddress)?;
+            let found = found.filter(|actions| !actions.is_empty());
+            Outcomes::Ok(found.map(|actions| (step.to_string(), actions.join(", and "))))
+        })
+    });
+    let found: Vec<Option<(String, String)>> = pipelined(requests).try_collect().await?;
+    Ok(found.into_iter().flatten().collect())
 }
