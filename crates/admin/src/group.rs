@@ -5,7 +5,7 @@ use std::time::Duration;
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
     frame::StartAt,
-    id::{Address, GroupName, NodeId},
+    id::{Address, ConsumerId, GroupName, NodeId},
     principal::Source,
     time::{WallTime, rfc3339},
 };
@@ -175,6 +175,23 @@ variants! {
             /// What changes.
             change: ControlChange,
         } = 45,
+    }
+}
+
+record! {
+    /// Says that a consumer has died, and that none of its jobs runs any more.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct DeathReport {
+        /// An address from which it has held messages.
+        pub address: Address,
+        /// Its group.
+        pub group: GroupName,
+        /// The consumer.
+        pub consumer: ConsumerId,
+        /// What its id was [made from](swarmmq_protocol::mac::consumer_of).
+        pub secret: u128,
+        /// Whether it has run several jobs, at all its addresses together.
+        pub is_shared: bool,
     }
 }
 

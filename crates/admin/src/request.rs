@@ -18,7 +18,7 @@ use crate::{
     address::Settings,
     dead_letter::DeadLetterRequest,
     export::ExportRequest,
-    group::GroupRequest,
+    group::{DeathReport, GroupRequest},
     history::Query,
     message::{MessageQuery, MessageRef},
     overrides::OverrideChange,
@@ -86,6 +86,8 @@ variants! {
             /// The longest tolerated wait. `None`: any wait is tolerated.
             wait_max: Option<Duration>,
         } = 112,
+        /// Ends the leases of a consumer as if its direct connection had closed. It can be repeated.
+        ConsumerDied(DeathReport) = 113,
         /// Lists one page of the addresses, dead-letter queues and wildcards below a wildcard.
         AddressMatch {
             /// The wildcard, such as `shop.>`.

@@ -296,10 +296,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Init(args) => init::run(args, target, json),
         Command::Node(args) => node::run(args, target, json),
         Command::Mirror(args) => wait(commands::mirror::run(args)),
-        Command::GuardCommands => {
-            recv::guard::run();
-            Ok(0)
-        }
+        Command::GuardCommands => recv::guard::run(target),
         Command::DemoProducer(args) => wait(demo::worker::produce(args, target)),
         Command::DemoConsumer(args) => wait(demo::worker::consume(args, target)),
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use swarmmq_admin::{request::AdminRequest, response::AdminResponse};
 use swarmmq_protocol::{
     frame::{Peek, Pull, Resolve, Resolved, SettleAction, SettleReceipt},
-    id::{Address, ClusterId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId},
+    id::{Address, ClusterId, ConsumerId, GroupName, MessageId, Offset, ProducerEpoch, ProducerId},
     time::Instant,
 };
 use swarmmq_seal::{ClientKeyring, Keys, OpenError};
@@ -151,6 +151,7 @@ impl Consecutive for Receipt {
 /// A consumer to open.
 pub(crate) struct Subscription {
     pub(crate) number: u64,
+    pub(crate) id: ConsumerId,
     /// The addresses and wildcards that the program has named.
     pub(crate) named: Vec<Address>,
     /// The other addresses that those wildcards stand for now.

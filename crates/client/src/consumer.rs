@@ -21,7 +21,7 @@ use tokio::{
 #[cfg(doc)]
 use crate::SwarmMq;
 use crate::{
-    Error, Received, SubscribeOptions, Unopened,
+    DeathToken, Error, Received, SubscribeOptions, Unopened,
     clock::{Clock, after},
     commands::{Command, Handed, OUTBOX_MESSAGES, Settlement, Subscription},
     outbox::TakenCounter,
@@ -76,6 +76,7 @@ pub struct Consumer {
     group: GroupName,
     commands: mpsc::UnboundedSender<Command>,
     number: u64,
+    death_token: DeathToken,
     /// That of the driver, once it has joined.
     pub(crate) clock: Clock,
     /// Bounded by [`OUTBOX_MESSAGES`]. Further deliveries wait in the session, bounded by the
@@ -109,6 +110,7 @@ impl Consumer {
         commands: mpsc::UnboundedSender<Command>,
         (named, matched): (Vec<Address>, Vec<Address>),
         options: SubscribeOptions,
+        death_token: DeathToken,
     ) -> Result<Self, Error> {
         let group = parse_group(&options.group)?;
         let number = u64::from_be_bytes(crate::random());
@@ -120,6 +122,7 @@ impl Consumer {
         let taken_counter = Arc::new(TakenCounter::default());
         let subscription = Subscription {
             number,
+            id: death_token.consumer,
             named,
             matched,
             group: group.clone(),
@@ -140,6 +143,7 @@ impl Consumer {
             arrived: Arrived(Vec::new().into_iter()),
             commands,
             number,
+            death_token,
             inbox,
             taken_counter,
             end,
@@ -151,6 +155,12 @@ impl Consumer {
         };
         consumer.clock = joined.await.unwrap_or(Err(Error::Closed))?;
         Ok(consumer)
+    }
+
+    /// The token with which a supervisor can [report the death](SwarmMq::report_death) of this
+    /// consumer.
+    pub fn death_token(&self) -> DeathToken {
+        self.death_token
     }
 
     /// Runs what `watcher` makes of the number of this consumer, until the consumer is dropped.

@@ -1,17 +1,17 @@
 //! Holding back the deliveries of a group, and finding and cancelling single messages.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    group::{ControlChange, GroupRequest},
+    group::{ControlChange, DeathReport, GroupRequest},
     message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
 };
 use swarmmq_protocol::{error::Code, id::MessageId, mac::dedup_hash};
 
-use crate::{Error, SwarmMq, parse_address, parse_group};
+use crate::{DeathToken, Error, SwarmMq, parse_address, parse_group};
 
 /// Times that a command follows a name to a message that has replaced the one before.
 const LOOKUPS_MAX: usize = 32;
@@ -171,6 +171,31 @@ impl SwarmMq {
         let address = parse_address(address)?;
         let group = parse_group(group)?;
         self.admin(AdminRequest::GroupLimitWait { address, group, wait_max }).await.map(drop)
+    }
+
+    /// Reports that a consumer has died, and that none of its jobs runs any more. Its messages then
+    /// return within seconds, also if it was connected through a proxy.
+    ///
+    /// * `jobs`: the address of each message that it has worked on.
+    /// * [`Error::Failed`] with code `not_allowed`: the consumer was another principal's.
+    pub async fn report_death(
+        &self,
+        token: DeathToken,
+        group: &str,
+        jobs: &[&str],
+    ) -> Result<(), Error> {
+        let group = parse_group(group)?;
+        for address in BTreeSet::from_iter(jobs) {
+            let report = DeathReport {
+                address: parse_address(address)?,
+                group: group.clone(),
+                consumer: token.consumer,
+                secret: token.secret,
+                is_shared: jobs.len() > 1,
+            };
+            self.admin(AdminRequest::ConsumerDied(report)).await?;
+        }
+        Ok(())
     }
 
     /// Says where a message is for each group. `None`: it is not stored, or no rule lets this

@@ -71,6 +71,7 @@ mod connection;
 mod consumer;
 mod control;
 mod dead_letters;
+mod death;
 mod driver;
 mod error;
 mod events;
@@ -144,6 +145,7 @@ pub use self::{
     consumer::Consumer,
     control::{Cancellation, RunOutcome, Selector},
     dead_letters::{DeadLetter, DeadLetters, Moving},
+    death::{DeathToken, DeathTokenError},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},
     jobs::{JobEvent, Jobs},

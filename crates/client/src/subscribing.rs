@@ -16,7 +16,7 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    Consumer, Error, SubscribeOptions, SwarmMq,
+    Consumer, DeathToken, Error, SubscribeOptions, SwarmMq,
     commands::{Command, Request},
     parse_address, parse_group,
 };
@@ -99,8 +99,9 @@ impl SwarmMq {
             }
         }
         let client = self.on_next_task();
+        let token = DeathToken::new(&self.requesters.principal);
         let mut consumer =
-            Consumer::join(client.commands.clone(), (named, matched), options).await?;
+            Consumer::join(client.commands.clone(), (named, matched), options, token).await?;
         if !wildcards.is_empty() {
             consumer.watch(|number| watch(client.detached(), number, wildcards));
         }

@@ -85,7 +85,7 @@ impl fmt::Display for KeyId {
     }
 }
 
-/// Id of a consumer process: 128 random bits. It stays the same over reconnects, so that the
+/// Id of a consumer process: 128 bits that nobody can guess. It stays the same over reconnects, so that the
 /// consumer can reclaim its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(pub u128);

@@ -8,7 +8,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use crate::{
-    id::{Address, ClusterId, DedupHash, KeyHash, ProducerId, ProducerName, ShardId},
+    id::{Address, ClusterId, ConsumerId, DedupHash, KeyHash, ProducerId, ProducerName, ShardId},
     shard_set::ShardSet,
 };
 
@@ -224,6 +224,12 @@ pub fn owned_by(principal: &str, producer: ProducerId) -> ProducerId {
     let hash = sha256(&[b"swarmmq/owner/v1", principal.as_bytes()]);
     let owner = u128::from_be_bytes(hash[..16].try_into().expect("16 of 32 bytes")) >> OWNER_SHIFT;
     ProducerId(owner << OWNER_SHIFT | producer.0 & ((1 << OWNER_SHIFT) - 1))
+}
+
+/// The id of a consumer whose death `principal` can report with this `secret`.
+pub fn consumer_of(principal: &str, secret: u128) -> ConsumerId {
+    let hash = sha256(&[b"swarmmq/consumer/v1", &secret.to_be_bytes(), principal.as_bytes()]);
+    ConsumerId(u128::from_be_bytes(*hash.first_chunk().expect("16 of 32 bytes")))
 }
 
 /// Secret that nodes prove to each other, derived from the secret in their keyrings.

@@ -172,6 +172,8 @@ def admin():
     settings = (some(60_000), some(3), some(5_000), some(1 << 30), none, some(9), none, some(1), none, none, none, some(4096), some(3))
     groups = [(group, 10, 1500, 2, 1, 3, (2, 3_600_000), TIME_MS, 4, (200, 1000), some(TIME_MS), some(2))]
     producer = hashlib.sha256(b"swarmmq/producer/v1" + CLUSTER + till.encode()).digest()[:16]
+    secret = bytes(range(16))
+    consumer = hashlib.sha256(b"swarmmq/consumer/v1" + secret + till.encode()).digest()[:16]
     message = (producer, 2, 3, 77)
     route = (2, [1, 3, 2], some(1900), [1, 2], (2, 9000, 2000), 5000, 2)
     link = (1, 2, some(1_000_000), 200, 400, 2, 1, [(1, 400, 22), (2, 500, 0)], 1000, 0)
@@ -254,6 +256,7 @@ def admin():
         ("Watch", 110, "shop.>", 1, 7, 3, 2),
         ("AddressMakeEphemeral", 111, address),
         ("GroupLimitWait", 112, address, group, some(20_000)),
+        ("ConsumerDied", 113, address, group, consumer, secret, 1),
         ("OwnSettingsChange", 120, address, 6, 1),
         ("OwnSettingsList", 121, "shop.>", some(address)),
     ]

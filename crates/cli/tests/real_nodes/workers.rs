@@ -281,6 +281,15 @@ fn the_job_of_a_killed_worker_returns_without_waiting_for_its_lease() {
     assert_eq!(attempts(&dev, 1), [2]);
 }
 
+#[test]
+fn the_guard_reports_the_death_of_a_worker_behind_a_proxy() {
+    let dev = start(&["--lease", "10m"]);
+    let (worker, _relay) = worker_behind_a_proxy(&dev);
+    signal(worker.pid(), Signal::KILL);
+    assert_eq!(attempts(&dev, 1), [2]);
+    assert_eq!(running(&dev), 0);
+}
+
 /// Promise P2. The worker gives its connection up after 10 s, which the node sees only later.
 #[test]
 fn a_job_runs_on_while_its_node_is_frozen_or_restarts() {

@@ -203,7 +203,7 @@ impl Consumers {
         let state = State {
             sessions: MergedConsumer::default(),
             shards: BTreeSet::new(),
-            id: ConsumerId(u128::from_be_bytes(crate::random())),
+            id: subscription.id,
             named: named.clone(),
             latest: None,
             group: subscription.group,

@@ -54,6 +54,7 @@ impl Request {
                 | AdminRequest::MetadataSet { .. }
                 | AdminRequest::AddressMakeEphemeral(_)
                 | AdminRequest::GroupLimitWait { .. }
+                | AdminRequest::ConsumerDied(_)
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::OwnSettingsChange(_)
                 | AdminRequest::WildcardSet { .. }
@@ -137,6 +138,7 @@ impl Request {
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressMakeEphemeral(_)
                             | AdminRequest::GroupLimitWait { .. }
+                            | AdminRequest::ConsumerDied(_)
                             | AdminRequest::AddressSet { .. }
                             | AdminRequest::OwnSettingsChange(_)
                             | AdminRequest::WildcardSet { .. }

@@ -11,7 +11,7 @@ use swarmmq_admin::{
     access::{Quota, Verb},
     dead_letter::DeadLetterRequest,
     frame::{Admin, Frame},
-    group::GroupRequest,
+    group::{DeathReport, GroupRequest},
     message::{MessageQuery, MessageRef},
     request::AdminRequest,
     roster::Member,
@@ -97,6 +97,9 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
             Need::DeadLetters(address)
         }
         AdminRequest::MessageList(query) => need_of_list(query),
+        AdminRequest::ConsumerDied(DeathReport { address, .. }) => {
+            Need::Rule(Verb::Settle, Some(address.as_str()))
+        }
         AdminRequest::DeadLetters(request) => admin_of(request.about().0),
         // A lease can delay the changes below its wildcard, so a reader gets none.
         AdminRequest::Watch(watch) => Need::Rule(Verb::Publish, Some(watch.wildcard.as_str())),

@@ -1,9 +1,11 @@
 //! Tests of what consumers receive, and in which order, when others of their group crash, stall,
 //! disconnect or may not settle.
 
+use swarmmq_admin::group::DeathReport;
 use swarmmq_protocol::{
     frame::{Begun, GoAway, LeaseLost, Unsubscribe},
     handshake::Endpoint,
+    mac::consumer_of,
 };
 use swarmmq_queues::lease::Holder;
 use swarmmq_replica::shard::delivery::Departure;
@@ -495,4 +497,49 @@ fn only_the_close_of_a_direct_connection_without_a_last_word_ends_leases_early()
 fn a_message_that_kills_its_consumer_behind_a_proxy_before_any_report_counts_a_failure() {
     assert_eq!(returns_after(false, |world, client| close(world, client, PROXY)), (30, 1));
     assert_eq!(returns_after(false, hang_up), (30, 0));
+}
+
+/// The response to a report of death by root, and the seconds until the message of a consumer
+/// returns, with its failures then. That consumer has the secret 7, and is behind a proxy.
+fn reported(owner: &str, secret: u128, is_connected: bool) -> (Option<Code>, u64, u32) {
+    let (mut world, root) = queue(1, Duration::from_secs(30));
+    let consumer = consumer_of(owner, 7);
+    let client = world.connect_from(Some(OWN));
+    world.request(client, &reporting(consumer.0, 1));
+    let items = world.deliveries(client);
+    begin(&mut world, client, consumer.0, &[&items[0]]);
+    if !is_connected {
+        close(&mut world, client, PROXY);
+    }
+    let report = DeathReport {
+        address: Address::parse("a").unwrap(),
+        group: GroupName::parse("g").unwrap(),
+        consumer,
+        secret,
+        is_shared: false,
+    };
+    let response = world.request(root, &Frame::Admin(Admin(AdminRequest::ConsumerDied(report))));
+    let Frame::Response(response) = response else { panic!("{response:?}") };
+    let refusal = (response != Response::ok()).then(|| Code::received(response.code));
+    if is_connected {
+        close(&mut world, client, PROXY);
+    }
+    let other = join(&mut world, 2, 1);
+    let returned = (1..=60).find_map(|seconds| {
+        world.pass(Duration::from_secs(1));
+        Some((refusal, seconds, world.deliveries(other).first()?.failures))
+    });
+    returned.expect("no lease lasts for ever")
+}
+
+#[test]
+fn a_report_of_death_ends_leases_early_before_or_after_the_proxy_closes_the_connection() {
+    assert_eq!(reported("root", 7, false), (None, 2, 1));
+    assert_eq!(reported("root", 7, true), (None, 2, 1));
+}
+
+#[test]
+fn a_report_of_death_from_another_principal_or_for_another_consumer_is_refused() {
+    assert_eq!(reported("billing", 7, false), (Some(Code::NotAllowed), 30, 1));
+    assert_eq!(reported("root", 8, false), (Some(Code::NotAllowed), 30, 1));
 }

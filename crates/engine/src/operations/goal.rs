@@ -23,7 +23,7 @@ use swarmmq_queues::{
     moves::{MoveEnd, Obstacle},
     settings::{Settings, Start, start_of},
 };
-use swarmmq_replica::shard::set::ShardIndex;
+use swarmmq_replica::shard::{delivery::Departure, set::ShardIndex};
 
 use super::{
     NO_CHANGES,
@@ -107,6 +107,8 @@ pub(super) enum Goal {
         group: GroupName,
         change: ControlChange,
     },
+    /// Tell the leaders of an address that a consumer has died.
+    Depart(Departure),
     Search(Sought),
     List(MessageQuery),
     /// Commit an event about one message, in its shard.
@@ -168,6 +170,7 @@ impl Goal {
             | Self::Purge { address }
             | Self::PurgeLost { address, .. }
             | Self::Seek { address, .. }
+            | Self::Depart(Departure { address, .. })
             | Self::RemoveGroup { address, .. } => Some(address),
             _ => None,
         }
@@ -226,6 +229,7 @@ impl Goal {
             Self::Control { address, group, change } => {
                 control(cx, (address, group), *change, phase)
             }
+            Self::Depart(departure) => depart(cx, departure, phase),
             Self::Search(sought) => search(cx, sought, phase, is_fresh),
             Self::List(query) => {
                 let request = ShardRequest::List(query.clone());
@@ -560,6 +564,15 @@ fn control(
         Phase::InCatalog(_) => Step::propose_in(shards, &known.to_controls(address, group)),
         _ => Step::Done,
     }
+}
+
+fn depart(cx: &Context, departure: &Departure, phase: &mut Phase) -> Step {
+    let shards = cx.shards.holding(&departure.address);
+    if std::mem::replace(phase, Phase::Sent) == Phase::Sent || shards.is_empty() {
+        return Step::Done;
+    }
+    let request_for = |shard| (shard, ShardRequest::Depart(departure.clone()));
+    Step::Send(shards.into_iter().map(request_for).collect())
 }
 
 /// What a search knows of its message.

@@ -653,6 +653,7 @@ impl Operation {
             | Goal::Change { .. }
             | Goal::Control { .. }
             | Goal::Move { .. }
+            | Goal::Depart(_)
             | Goal::Catalog(_) => {
                 return cx.actions.respond(&self.client, &Reply::ok());
             }

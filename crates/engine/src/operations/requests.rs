@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use swarmmq_admin::{
     access::{AccessRequest, QuotaChanges, Quotas},
-    address,
-    group::{ControlChange, GroupRequest},
+    address, address_limits,
+    group::{ControlChange, DeathReport, GroupRequest},
     own_settings::OwnSettingsChange,
     placement::{self, Move},
     request::AdminRequest,
@@ -24,15 +24,16 @@ use swarmmq_codec::Field;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId, Zone},
-    limits::{
-        ADDRESS_IDLE_MIN, BACKOFF_LIMIT, DEDUP_WINDOW_MAX, DELAY_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT,
-        PLAINTEXT_BYTES_MAX,
-    },
+    limits::{DELAY_MAX, LEASE_MIN, LEASE_TOTAL_LIMIT},
+    mac,
     order::Order,
-    time::format_duration,
 };
-use swarmmq_queues::event::Event;
-use swarmmq_queues::settings::{Settings, start_of};
+use swarmmq_queues::{
+    event::Event,
+    lease::Holder,
+    settings::{Settings, start_of},
+};
+use swarmmq_replica::shard::delivery::Departure;
 
 use super::{
     clocks,
@@ -84,6 +85,7 @@ pub(super) fn goal_of(
         AdminRequest::GroupLimitWait { address, group, wait_max } => {
             Goal::Catalog(CatalogEvent::GroupWaitLimited { address, group, wait_max })
         }
+        AdminRequest::ConsumerDied(report) => death_goal(identity, report)?,
         AdminRequest::MessageFind(id) => {
             Goal::Search(Sought::Id(id, rights::searchable(cx.shards.catalog(), identity)))
         }
@@ -195,6 +197,25 @@ fn metadata_goal(address: Address, metadata: address::Metadata) -> Result<Goal, 
         )));
     }
     Ok(Goal::Catalog(CatalogEvent::MetadataSet { address, metadata }))
+}
+
+fn death_goal(identity: &Identity, report: DeathReport) -> Result<Goal, (Code, String)> {
+    let DeathReport { address, group, consumer, secret, is_shared } = report;
+    if mac::consumer_of(identity.as_str(), secret) != consumer {
+        let why =
+            "only the principal of a consumer can report its death, with that consumer's secret";
+        return Err((Code::NotAllowed, why.to_owned()));
+    }
+    Ok(Goal::Depart(Departure {
+        address,
+        group,
+        // Later than each of its subscriptions, also one that is still on its way.
+        holder: Holder { consumer, order: u64::MAX },
+        gives_back: false,
+        begun: Vec::new(),
+        presumed: None,
+        is_shared,
+    }))
 }
 
 fn ephemeral_goal(address: Address) -> Result<Goal, (Code, String)> {
@@ -430,27 +451,6 @@ fn out_of_range(why: String) -> (Code, String) {
     )
 }
 
-fn check_settings(cx: &Context, settings: &swarmmq_admin::address::Settings) -> Result<(), String> {
-    if settings.backlog_bytes_max == Some(0) {
-        return Err("a backlog limit of 0 bytes would refuse every message".to_owned());
-    }
-    if settings.dedup_window > Some(DEDUP_WINDOW_MAX) {
-        let max = format_duration(DEDUP_WINDOW_MAX);
-        return Err(format!("a deduplication window lasts at most {max}"));
-    }
-    if settings.lease.is_some_and(|lease| lease < LEASE_MIN) {
-        return Err(format!("a lease lasts at least {}", format_duration(LEASE_MIN)));
-    }
-    let max = cx.settings.lease_max;
-    if settings.lease.is_none_or(|lease| lease <= max) {
-        return Ok(());
-    }
-    let max = format_duration(max);
-    Err(format!(
-        "a lease lasts at most {max} here; `swarmmq settings set consumer.lease_max=…` changes that"
-    ))
-}
-
 /// What a request about principals or join tokens leads to.
 fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, String)> {
     let event = match request {
@@ -506,40 +506,12 @@ fn changed(
     (address, base): (&Address, &Settings),
     changes: &address::Settings,
 ) -> Result<Settings, (Code, String)> {
-    check_settings(cx, changes).map_err(out_of_range)?;
     let mut new = base.changed(changes);
+    address_limits::check(address, changes, &new.to_wire(), cx.settings.lease_max)
+        .map_err(out_of_range)?;
     new.attempts_max = new.attempts_max.max(1);
     new.lease = new.lease.clamp(LEASE_MIN, LEASE_TOTAL_LIMIT);
-    let why = match () {
-        () if new.delay > DELAY_MAX => "a delay lasts at most 366d",
-        () if new.backoff_max > BACKOFF_LIMIT => "a pause between attempts lasts at most 7d",
-        () if new.backoff_first > new.backoff_max => "backoff must not exceed backoff-max",
-        () if !new.max_age.is_zero() && new.max_age < new.min_age => {
-            "max-age must not be below min-age"
-        }
-        () if address.is_dead_letter() && (!new.delay.is_zero() || new.dead_letters_expired) => {
-            "dead letters are not delayed, and expired ones are dropped"
-        }
-        () if changes.dead_letters_expired == Some(true)
-            && !address.is_wildcard()
-            && address.dead_letter().is_none() =>
-        {
-            "this name is too long for `.dlq`, so expired messages cannot become dead letters"
-        }
-        () if address.is_dead_letter()
-            && (changes.expire_after.is_some() || changes.message_bytes_max.is_some()) =>
-        {
-            "dead letters follow expire-after and message-bytes of their address"
-        }
-        () if !new.expire_after.is_zero() && new.expire_after < ADDRESS_IDLE_MIN => {
-            "an address expires after at least 10s"
-        }
-        () if !(1..=PLAINTEXT_BYTES_MAX as u64).contains(&new.message_bytes_max) => {
-            "message-bytes is from 1 to 16MiB"
-        }
-        () => return Ok(new),
-    };
-    Err(out_of_range(why.to_owned()))
+    Ok(new)
 }
 
 fn control_goal(

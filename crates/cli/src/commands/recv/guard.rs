@@ -3,10 +3,13 @@
 //!
 //! The guard is a separate process. It reads lines from a pipe:
 //!
-//! * `MARK GROUP DEADLINE`: the job is killed then, in nanoseconds of the monotonic clock.
+//! * `TOKEN GROUP`, first: the death token of the consumer, and its group.
+//! * `MARK GROUP DEADLINE [ADDRESS]`: the job is killed then, in nanoseconds of the monotonic clock.
+//!   The first line of a job has the address of its message.
 //! * `MARK`: the job has ended. The guard responds with one byte: 1 if it had killed the job.
 //!
-//! The pipe closes when `recv` exits, for whatever reason; then the guard kills the remaining jobs.
+//! The pipe closes when `recv` exits, for whatever reason. Then the guard kills the remaining jobs
+//! and reports the death, which a node cannot see through a proxy.
 
 use std::{
     collections::BTreeMap,
@@ -25,10 +28,15 @@ use rustix::{
     process::{Pid, Signal, kill_process},
     time::{ClockId, clock_gettime},
 };
+use swarmmq_client::DeathToken;
 use tokio::time::Instant;
 
 use super::processes::Processes;
-use crate::support::output::{Failure, Outcomes};
+use crate::support::{
+    discover::{CONNECT_TIME_MAX, Target},
+    output::{Failure, Outcomes},
+    runtime::wait,
+};
 
 /// Hidden subcommand that runs the guard.
 const COMMAND: &str = "guard-commands";
@@ -53,29 +61,35 @@ pub(super) enum Verdict {
 }
 
 impl Guard {
-    /// Starts the guard, which ends by itself.
-    pub(super) fn start() -> Outcomes<Self> {
+    /// Starts the guard of a consumer in `group`. It ends by itself.
+    pub(super) fn start(target: &Target, token: DeathToken, group: &str) -> Outcomes<Self> {
         let broken = |error: std::io::Error| {
             let message = format!("cannot start the guard process for commands: {error}");
             Failure::local(message, "check the process limits (`ulimit -a`); no command was run")
         };
         let mut command = Command::new(crate::support::system::own_executable().map_err(broken)?);
         command.arg(COMMAND).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.envs(target.variables()?);
         // A separate process group, so that Ctrl-C and Ctrl-Z reach only `recv`.
         let mut process = command.process_group(0).spawn().map_err(broken)?;
-        Ok(Self {
+        let guard = Self {
             pid: Pid::from_child(&process),
             requests: process.stdin.take().expect("stdio is piped"),
             responses: Mutex::new(process.stdout.take().expect("stdio is piped")),
             is_gone: AtomicBool::new(false),
-        })
+        };
+        guard.send(&format!("{token} {group}\n"));
+        Ok(guard)
+    }
+
+    /// Announces the job for a message of `address`, and has it killed at `deadline`.
+    pub(super) fn begin(&self, job: Processes, deadline: Instant, address: &str) {
+        self.send(&format!("{} {address}\n", deadline_line(job, deadline)));
     }
 
     /// Has a job killed at `deadline`. Replaces the one that was given before.
     pub(super) fn watch(&self, job: Processes, deadline: Instant) {
-        let group = job.group.map_or(0, |group| group.as_raw_nonzero().get());
-        let nanos = (monotonic() + deadline.duration_since(Instant::now())).as_nanos();
-        self.send(&format!("{} {group} {nanos}\n", job.mark));
+        self.send(&format!("{}\n", deadline_line(job, deadline)));
     }
 
     /// Reports the end of a job, and blocks until the guard has responded. The system may reuse the
@@ -109,6 +123,12 @@ impl Guard {
     }
 }
 
+fn deadline_line(job: Processes, deadline: Instant) -> String {
+    let group = job.group.map_or(0, |group| group.as_raw_nonzero().get());
+    let nanos = (monotonic() + deadline.duration_since(Instant::now())).as_nanos();
+    format!("{} {group} {nanos}", job.mark)
+}
+
 /// The clock that all processes of this machine share.
 fn monotonic() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
@@ -118,16 +138,19 @@ fn monotonic() -> Duration {
 /// A job, as the guard sees it.
 struct Watched {
     job: Processes,
+    /// Of its message.
+    address: String,
     /// By [`monotonic`]. `None`: the job is killed.
     deadline: Option<Duration>,
 }
 
 /// Runs the guard process.
-pub(crate) fn run() {
+pub(crate) fn run(target: &Target) -> Outcomes<u8> {
     let (sender, lines) = mpsc::sync_channel(256);
     std::thread::spawn(move || {
         std::io::stdin().lock().lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
     });
+    let Ok(consumer) = lines.recv() else { return Ok(0) };
     let mut jobs = BTreeMap::new();
     loop {
         let next = jobs.values().filter_map(|watched: &Watched| watched.deadline).min();
@@ -137,9 +160,27 @@ pub(crate) fn run() {
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
-    for watched in jobs.values() {
-        watched.job.stop(Duration::ZERO);
+    let survivors: usize = jobs.values().map(|watched| watched.job.stop(Duration::ZERO)).sum();
+    if jobs.is_empty() || survivors > 0 {
+        return Ok(0);
     }
+    let addresses = Vec::from_iter(jobs.values().map(|watched| watched.address.as_str()));
+    wait(report_death(target, &consumer, &addresses))
+}
+
+/// If this fails, the messages return when their leases end.
+async fn report_death(target: &Target, consumer: &str, addresses: &[&str]) -> Outcomes<u8> {
+    let parsed =
+        consumer.split_once(' ').and_then(|(token, group)| Some((token.parse().ok()?, group)));
+    let Some((token, group)) = parsed else {
+        return Err(Failure::local(
+            "the first line names no consumer",
+            "use `swarmmq recv --exec`",
+        ));
+    };
+    let client = target.connect(CONNECT_TIME_MAX).await?;
+    client.report_death(token, group, addresses).await?;
+    Ok(0)
 }
 
 /// Kills the job that is most overdue. That takes time, in which the others may get new deadlines.
@@ -153,13 +194,19 @@ fn kill_next(jobs: &mut BTreeMap<u128, Watched>) {
 }
 
 fn handle(line: &str, jobs: &mut BTreeMap<u128, Watched>) {
-    let numbers: Vec<u128> = line.split(' ').map_while(|word| word.parse().ok()).collect();
+    let mut words = line.split(' ');
+    let numbers: Vec<u128> = words.by_ref().take(3).map_while(|word| word.parse().ok()).collect();
     match numbers[..] {
         [mark, group, nanos] => {
             let job = Processes { mark, group: i32::try_from(group).ok().and_then(Pid::from_raw) };
-            let is_killed = jobs.get(&mark).is_some_and(|known| known.deadline.is_none());
             let deadline = Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX));
-            jobs.insert(mark, Watched { job, deadline: (!is_killed).then_some(deadline) });
+            let watched = jobs.entry(mark).or_insert_with(|| Watched {
+                job,
+                address: words.collect(),
+                deadline: Some(deadline),
+            });
+            watched.job = job;
+            watched.deadline = watched.deadline.and(Some(deadline));
         }
         [mark] => {
             let was_killed = jobs.remove(&mark).is_some_and(|ended| ended.deadline.is_none());

@@ -132,7 +132,7 @@ async fn run_command(
 ) -> io::Result<Exit> {
     let (begun, mut job) = (Instant::now(), Processes::new());
     // Before the start, so that there is no moment in which only `recv` knows the job.
-    work.guard.watch(job, orders.borrow().deadline);
+    work.guard.begin(job, orders.borrow().deadline, &message.address);
     let mut child = work.start(message, job, output)?;
     let group = Pid::from_child(&child);
     job.group = Some(group);

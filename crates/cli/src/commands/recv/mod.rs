@@ -227,7 +227,7 @@ async fn receive(
             group: args.group().to_owned(),
             context: target.variables()?,
             as_json: format == Format::Json,
-            guard: guard::Guard::start()?,
+            guard: guard::Guard::start(target, consumer.death_token(), args.group())?,
             replier: args.reply.then(|| client.producer(Default::default())),
         };
         exec::run(args, work, consumer, &mut ends, &mut tally).await
