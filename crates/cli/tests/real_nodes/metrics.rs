@@ -24,10 +24,10 @@ impl Numbers {
         let (mut family, mut kind) = ("", "");
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
-            if let Some(help) = line.strip_prefix("# HELP ") {
+            if let Some(kind_line) = line.strip_prefix("# TYPE ") {
+                let help = lines.next().unwrap().strip_prefix("# HELP ").unwrap();
                 let (name, meaning) = help.split_once(' ').unwrap();
-                assert!(meaning.ends_with('.') && explained.insert(name), "{line}");
-                let kind_line = lines.next().unwrap().strip_prefix("# TYPE ").unwrap();
+                assert!(meaning.ends_with('.') && explained.insert(name), "{help}");
                 let (typed, is) = kind_line.split_once(' ').unwrap();
                 assert!(
                     ["counter", "gauge", "histogram"].contains(&is) && typed == name,

@@ -22,12 +22,12 @@ fn page(name: &str) -> String {
 /// samples.
 fn metric_rows(exposition: &str, page: &str) -> BTreeSet<String> {
     let mut rows = BTreeSet::new();
-    let mut help = String::new();
+    let mut kind = "";
     for line in exposition.lines() {
-        if let Some(rest) = line.strip_prefix("# HELP ") {
-            help = rest.split_once(' ').unwrap().1.trim_end_matches('.').to_owned();
-        } else if let Some(rest) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = rest.split_once(' ').unwrap();
+        if let Some(rest) = line.strip_prefix("# TYPE ") {
+            kind = rest.split_once(' ').unwrap().1;
+        } else if let Some(rest) = line.strip_prefix("# HELP ") {
+            let (name, help) = rest.trim_end_matches('.').split_once(' ').unwrap();
             let label = exposition.lines().find_map(|line| {
                 let labels = line.strip_prefix(name)?.strip_prefix('{')?;
                 labels.split_once('=').map(|(label, _)| label)
