@@ -10,7 +10,7 @@ use crate::{
     cluster_settings,
     error::{Error, Result, parse_address},
     file::{AddressDefinition, Sides},
-    groups, limits,
+    groups,
     options::Options,
     principals,
     step::{AddressAction, GroupAction, Step},
@@ -39,7 +39,6 @@ pub(crate) fn steps(sides: Sides<'_>, options: Options<'_>) -> Result<Vec<Step>>
         let has = present.addresses.get(name).filter(|_| !changed.contains(&base));
         let action = address_action(&address, table, has).map_err(|error| error.about(name))?;
         if let Some(action) = action {
-            limits::check(sides, &address, &action).map_err(|error| error.about(name))?;
             changed.insert(address.clone());
             steps.push(Step::Address(address.clone(), action));
         }

@@ -14,11 +14,20 @@ use crate::{
     defaults::values_after,
     error::{Error, Result},
     file::Sides,
-    step::AddressAction,
+    step::{AddressAction, Step},
 };
 
-/// Checks what `action` gives an address or a wildcard of a completed file.
-pub(crate) fn check(sides: Sides<'_>, address: &Address, action: &AddressAction) -> Result<()> {
+/// Checks what the `steps` for a completed file give its addresses and wildcards.
+pub(crate) fn check(sides: Sides<'_>, steps: &[Step]) -> Result<()> {
+    for step in steps {
+        if let Step::Address(address, action) = step {
+            check_action(sides, address, action).map_err(|error| error.about(address.as_str()))?;
+        }
+    }
+    Ok(())
+}
+
+fn check_action(sides: Sides<'_>, address: &Address, action: &AddressAction) -> Result<()> {
     let (AddressAction::Create { settings, .. }
     | AddressAction::Set { settings, .. }
     | AddressAction::SetWildcard { settings, .. }) = action

@@ -10,6 +10,7 @@ use crate::{
     differences,
     error::{Result, parse_address},
     file::{Definitions, Sides},
+    limits,
     options::Options,
     pruning,
     state::State,
@@ -36,6 +37,7 @@ impl Plan {
         } else {
             let wanted = &complete(Sides { wanted: file, present });
             let steps = differences::steps(Sides { wanted, present }, options)?;
+            limits::check(Sides { wanted, present }, &steps)?;
             let not_in_file = only_in(prune()?, &steps);
             Self { steps, not_in_file }
         };

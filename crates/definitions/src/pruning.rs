@@ -7,6 +7,7 @@ use crate::{
     differences,
     error::{Result, parse_address, parse_group},
     file::{AddressDefinition, Definitions, GroupDefinition, Sides},
+    limits,
     options::Options,
     principals,
     step::{AccessAction, AddressAction, GroupAction, Step},
@@ -37,6 +38,10 @@ pub(crate) fn steps(
     let present = &present;
     let wanted = &complete(Sides { wanted, present });
     steps.extend(differences::steps(Sides { wanted, present }, options)?);
+    // Otherwise these steps are only shown.
+    if options.prune {
+        limits::check(Sides { wanted, present }, &steps)?;
+    }
     steps.extend(last);
     Ok(steps)
 }
