@@ -225,7 +225,11 @@ class _Worker:
                 self._cancel(event.job, event.text)
             else:
                 message_id = self._jobs[event.job].message.id
-                log.warning("job %s was cancelled and has not ended; it is abandoned", message_id)
+                log.warning(
+                    "job %s was cancelled and has not ended; it is abandoned, "
+                    "and may run beside its next attempt",
+                    message_id,
+                )
                 self._abandoned.add(event.job)
                 if len(self._abandoned) > _ABANDONED_MAX and not is_ending:
                     raise RuntimeError(

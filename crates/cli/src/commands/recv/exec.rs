@@ -193,7 +193,7 @@ impl Commands<'_> {
             JobEvent::Deadline(job, deadline) => {
                 self.order(job, |orders| orders.deadline = deadline)
             }
-            JobEvent::Cancel(job, cause) => self.order(job, |orders| orders.cancel = Some(cause)),
+            JobEvent::Cancel(job, cause) => self.cancel(job, cause),
             JobEvent::Settled { job, result, .. } => {
                 if let Some(report) = self.settling.remove(&job) {
                     self.report(report.settled(result));
@@ -202,6 +202,17 @@ impl Commands<'_> {
             JobEvent::Skipped(error) => self.tally.unopened.report("dead-lettered", error),
             JobEvent::Abandon(_) | JobEvent::Ended(_) => {}
         }
+    }
+
+    fn cancel(&self, job: JobId, cause: CancelCause) {
+        // Its report waits for the cluster, which may be down for long.
+        if let (Some(running), CancelCause::LeaseLost) = (self.running.get(&job), cause) {
+            note(format!(
+                "message {}: stopping its job, because its lease ends",
+                running.message.id
+            ));
+        }
+        self.order(job, |orders| orders.cancel = Some(cause));
     }
 
     fn order(&self, job: JobId, change: impl FnOnce(&mut Orders)) {
