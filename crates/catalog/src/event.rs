@@ -201,6 +201,7 @@ impl CatalogEvent {
             Self::Trial(event) => event.format(),
             Self::Access(event) => event.format(),
             Self::AddressMadeEphemeral { .. }
+            | Self::GroupDefined { start: Some(Start::Position(_)), .. }
             | Self::GroupWaitLimited { .. }
             | Self::OwnSettingsChanged(_) => format::FOURTH,
             #[cfg(feature = "planted-bugs")]

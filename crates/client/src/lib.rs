@@ -128,6 +128,7 @@ pub use swarmmq_protocol::{
     key_pair::PublicKey,
     order::Order,
     policy::Policy,
+    position::{self, Position, PositionError},
     time::{WallTime, parse_rfc3339, rfc3339},
 };
 pub use swarmmq_seal::{

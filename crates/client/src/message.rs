@@ -8,6 +8,7 @@ use swarmmq_protocol::{
     envelope::Row,
     frame::LeaseReceipt,
     id::{Address, MessageId, Offset, ShardId},
+    position::Position,
     time::WallTime,
 };
 
@@ -273,6 +274,11 @@ pub struct Seen {
 }
 
 impl Seen {
+    /// Where it is stored. Store that with your data, and resume [after it](Position::after).
+    pub fn position(&self) -> Position {
+        Position { address: self.address.clone(), shard: self.shard, offset: self.offset }
+    }
+
     /// The message with this row and content, at its place in `address`.
     pub(crate) fn of(
         (address, DeliveryId { shard, offset }): (&Address, DeliveryId),

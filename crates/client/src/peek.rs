@@ -1,18 +1,23 @@
 //! Reads stored messages without leasing them.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use swarmmq_protocol::{
     error::Code,
     frame::{Peek, StartAt},
     id::{Address, Offset, ShardId},
     limits::FRAME_BYTES_MAX,
+    position::Position,
 };
 
 use crate::{Error, Seen, SwarmMq, commands::Request, parse_address};
 
 /// Largest number of messages in one peek request.
 const PEEK_MESSAGES: u16 = 256;
+/// Pause of a follower that has found no message in any shard.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(50);
+/// Pauses after which it asks where the address is.
+const PAUSES_PER_RESOLVE: u64 = 20;
 
 impl SwarmMq {
     /// Reads all messages of an address without leasing them, oldest first in each shard. Changes
@@ -71,15 +76,46 @@ impl SwarmMq {
     ) -> Result<Peeking, Error> {
         let address = parse_address(address)?;
         let shards = self.shards_of(&address).await?;
+        if shards.len() > 1 && matches!(start, Some(StartAt::Position(_))) {
+            let message = format!("{address} has several shards, so no position holds for all");
+            return Err(Error::Failed { code: Code::OrderConflict, message });
+        }
+        let cursor = |shard| Cursor { shard, start, from_offset: Offset(0) };
         Ok(Peeking {
             client: self.clone(),
             address,
-            start,
-            shards,
-            from_offset: Offset(0),
+            cursors: shards.into_iter().map(cursor).collect(),
             left: messages_max,
             is_delayed: false,
+            follows: false,
         })
+    }
+
+    /// Like [`SwarmMq::peek_pages`], but waits for further messages instead of ending.
+    ///
+    /// It keeps no message from being deleted. If one is gone before it is read, a page fails with
+    /// code `position_gone`: give the address a [minimum age](crate::AddressOptions::min_age).
+    ///
+    /// ```
+    /// # use swarmmq_client::Message;
+    /// # swarmmq_testing::doctest(async |client| {
+    /// # let producer = client.producer(Default::default());
+    /// # for body in ["apples", "pears"] { producer.send(Message::new("shop.orders", body)).await?; }
+    /// # let stored = client.peek("shop.orders", None).await?[0].position();
+    /// let mut pages = client.follow("shop.orders", Some(stored.after())).await?;
+    /// while let Some(page) = pages.next_page().await? {
+    ///     for message in page {
+    ///         let message = message?;
+    ///         println!("store {} with its {} bytes", message.position(), message.body.len());
+    /// #       assert_eq!(message.body, "pears");
+    ///     }
+    /// #   break;
+    /// }
+    /// # Ok(()) });
+    /// ```
+    pub async fn follow(&self, address: &str, start: Option<StartAt>) -> Result<Peeking, Error> {
+        let peeking = self.peek_pages(address, start, usize::MAX).await?;
+        Ok(Peeking { follows: true, ..peeking })
     }
 
     /// Like [`SwarmMq::peek_pages`], for the messages that are not due yet, in the order in which
@@ -96,12 +132,19 @@ impl SwarmMq {
 pub struct Peeking {
     client: SwarmMq,
     address: Address,
-    start: Option<StartAt>,
-    /// Shards not read to their end. Reading continues in the first one at `from_offset`.
-    shards: VecDeque<ShardId>,
-    from_offset: Offset,
+    /// Of the shards that are not read to their end. Reading continues in the first one.
+    cursors: VecDeque<Cursor>,
     left: usize,
     is_delayed: bool,
+    follows: bool,
+}
+
+/// Where reading continues in one shard.
+#[derive(Clone, Copy, Debug)]
+struct Cursor {
+    shard: ShardId,
+    start: Option<StartAt>,
+    from_offset: Offset,
 }
 
 impl Peeking {
@@ -114,36 +157,71 @@ impl Peeking {
     ///   it can be called again.
     /// * Cancel safe: the next call fetches a page again if its future was dropped.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Result<Seen, Error>>>, Error> {
+        let mut empty_pages = 0;
+        let mut pauses = 0;
         while self.left > 0
-            && let Some(shard) = self.shards.front().copied()
+            && let Some(cursor) = self.cursors.front().copied()
         {
+            if self.follows && empty_pages == self.cursors.len() {
+                empty_pages = 0;
+                pauses += 1;
+                tokio::time::sleep(FOLLOW_PAUSE).await;
+                if pauses % PAUSES_PER_RESOLVE == 0 {
+                    self.follow_move().await?;
+                }
+                continue;
+            }
             let peek = Peek {
                 address: self.address.clone(),
-                shard,
-                start: self.start,
-                from_offset: self.from_offset,
+                shard: cursor.shard,
+                start: cursor.start,
+                from_offset: cursor.from_offset,
                 messages_max: u16::try_from(self.left).unwrap_or(u16::MAX).min(PEEK_MESSAGES),
                 bytes_max: FRAME_BYTES_MAX as u32 / 4,
                 is_delayed: self.is_delayed,
             };
             let (mut messages, next, end) =
                 self.client.call(self.client.deadline, |reply| Request::Peek(peek, reply)).await?;
-            if end {
-                self.shards.pop_front();
-                self.from_offset = Offset(0);
-            } else if next > self.from_offset {
-                self.from_offset = next;
-            } else {
+            if !end && next <= cursor.from_offset {
                 let message = "the node's response has an offset that does not advance".into();
                 return Err(Error::Failed { code: Code::Malformed, message });
+            }
+            self.cursors.pop_front();
+            if self.follows {
+                self.cursors.push_back(self.advanced(cursor, next));
+            } else if !end {
+                self.cursors.push_front(self.advanced(cursor, next));
             }
             messages.truncate(self.left);
             self.left -= messages.len();
             if !messages.is_empty() {
                 return Ok(Some(messages));
             }
+            empty_pages += 1;
         }
         Ok(None)
+    }
+
+    /// Continues in another shard if the address has moved there, which it does only when empty.
+    async fn follow_move(&mut self) -> Result<(), Error> {
+        let shards = self.client.shards_of(&self.address).await?;
+        if !self.cursors.iter().all(|cursor| shards.contains(&cursor.shard)) {
+            let cursor = |shard| Cursor { shard, start: None, from_offset: Offset(0) };
+            self.cursors = shards.into_iter().map(cursor).collect();
+        }
+        Ok(())
+    }
+
+    /// The cursor at offset `next`. Where no message may be missed, it names the last position, so
+    /// that the node refuses a gap.
+    fn advanced(&self, cursor: Cursor, next: Offset) -> Cursor {
+        let mut start = cursor.start;
+        if self.follows || matches!(start, Some(StartAt::Position(_))) {
+            let address = self.address.to_string();
+            let last = next.0.checked_sub(1).map(Offset);
+            start = last.map(|offset| Position { address, shard: cursor.shard, offset }.after());
+        }
+        Cursor { start, from_offset: next, ..cursor }
     }
 }
 
@@ -165,7 +243,7 @@ async fn peek(
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::sync::Arc;
 
     use swarmmq_protocol::id::ClusterId;
     use swarmmq_seal::OpenError;
@@ -199,14 +277,14 @@ mod tests {
             states: crate::events::channel(1).1,
             requesters: Arc::default(),
         };
+        let cursor = |shard| Cursor { shard: ShardId(shard), start: None, from_offset: Offset(0) };
         let mut peeking = Peeking {
             client,
             address: Address::parse("a").unwrap(),
-            start: None,
-            shards: [ShardId(0), ShardId(1), ShardId(2)].into(),
-            from_offset: Offset(0),
+            cursors: [0, 1, 2].map(cursor).into(),
             left: 302,
             is_delayed: false,
+            follows: false,
         };
         // Shard 1 is empty; shard 2 returns more messages than requested.
         let reading = async {

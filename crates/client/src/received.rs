@@ -17,6 +17,7 @@ use swarmmq_protocol::{
     delivery::DeliveryOptions,
     frame::SettleAction,
     id::{Attempt, GroupName, MessageId, Offset, ShardId},
+    position::Position,
     time::WallTime,
 };
 use swarmmq_session::consumer::MergedHandout as Handout;
@@ -164,6 +165,11 @@ impl fmt::Debug for Received {
 }
 
 impl Received {
+    /// Where it is stored. Store that with your data, and resume [after it](Position::after).
+    pub fn position(&self) -> Position {
+        Position { address: self.address.clone(), shard: self.shard, offset: self.offset }
+    }
+
     /// Begins the processing of `message`, of which `failures` deliveries have failed.
     pub(crate) fn new(message: Seen, failures: u32, settler: Settler, group: &GroupName) -> Self {
         let span = spans::process(&message, group.as_str());

@@ -91,7 +91,11 @@ impl SwarmMq {
         // Every address that is not listed now inherits the group.
         let matched: Vec<Address> = self.matching(&wildcards).await?.into_iter().collect();
         // One that has to wait for its subscription must have the group meanwhile.
-        if options.lifetime != Lifetime::Permanent || matched.len() > MATCHED_AT_ONCE {
+        // A node of release 0.2 would close the connection over a position in a subscription.
+        if options.lifetime != Lifetime::Permanent
+            || matched.len() > MATCHED_AT_ONCE
+            || matches!(options.start, Some(StartAt::Position(_)))
+        {
             let start = options.start.take();
             let plain = named.iter().filter(|address| options.create && !address.is_wildcard());
             for address in plain.chain(&matched) {

@@ -12,7 +12,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use swarmmq_protocol::{id::MessageId, time::WallTime};
+use swarmmq_protocol::{
+    id::{MessageId, Offset, ShardId},
+    position::Position,
+    time::WallTime,
+};
 use swarmmq_session::worker::{CancelCause, JobId, Settlement, WorkerConfig};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -44,6 +48,10 @@ pub struct Job {
     pub headers: Vec<(String, Bytes)>,
     /// Payload, decrypted.
     pub body: Bytes,
+    /// Shard that stores the message.
+    pub shard: ShardId,
+    /// Its offset there.
+    pub offset: Offset,
     /// 1, plus one for each failed attempt.
     pub attempt: u32,
     /// The message was delivered to the group before, so a handler may have processed it.
@@ -58,6 +66,11 @@ pub struct Job {
 }
 
 impl Job {
+    /// Where it is stored. Store that with your data, and resume [after it](Position::after).
+    pub fn position(&self) -> Position {
+        Position { address: self.address.clone(), shard: self.shard, offset: self.offset }
+    }
+
     pub(crate) fn of(received: &Received) -> Self {
         Self {
             id: received.id,
@@ -66,6 +79,8 @@ impl Job {
             key: received.key.clone(),
             headers: received.headers.clone(),
             body: received.body.clone(),
+            shard: received.shard,
+            offset: received.offset,
             attempt: received.attempt,
             redelivered: received.redelivered,
             published_at: received.published_at,

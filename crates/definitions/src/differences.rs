@@ -152,6 +152,7 @@ enum Rank {
     ChangedAddresses,
     /// The earliest time first.
     GroupsFromTime(u64),
+    GroupsFromPosition(u64),
     OtherGroups,
     /// Last, so that a repetition still knows which addresses follow them. The shortest name first.
     ChangedWildcards(usize),
@@ -177,6 +178,7 @@ fn rank(step: &Step) -> Rank {
             match from.at {
                 StartAt::Oldest => Rank::GroupsFromTheStart,
                 StartAt::Time(time) => Rank::GroupsFromTime(time.0),
+                StartAt::Position(mark) => Rank::GroupsFromPosition(mark.first_offset()),
                 StartAt::End => Rank::OtherGroups,
             }
         }

@@ -26,6 +26,7 @@ mod operations;
 mod overrides;
 mod peers;
 mod placement;
+mod positions;
 mod reports;
 mod rights;
 mod storage;

@@ -179,6 +179,10 @@ codes! {
     KeyEnded = 97, "key_ended";
     /// The cluster cannot do without the node now.
     TooFewNodes = 98, "too_few_nodes";
+    /// The address does not keep the messages from this position on.
+    PositionGone = 110, "position_gone";
+    /// The position is one of another address.
+    ForeignPosition = 111, "foreign_position";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }

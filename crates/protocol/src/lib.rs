@@ -26,6 +26,7 @@ pub mod limits;
 pub mod mac;
 pub mod order;
 pub mod policy;
+pub mod position;
 pub mod principal;
 pub mod range_map;
 mod serialize;

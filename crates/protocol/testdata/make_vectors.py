@@ -122,6 +122,7 @@ def options():
         ("Deliver failures: 1, is_suspect: true, lease: 30s, start_within: 20ms", 0x24, pack(">IHIQQIIII", 1, 1, 3, 9, 2, 2, 1 << 31 | 1, 30_000, 20) + name("") + batch(row())),
         ("Settle action: Start", 0x25, pack(">IIHIQHQIBI", 1, 30_000, 1, 1, 3, 1, 9, 2, 6, 0) + text("")),
         ("Peek bytes_max: 4096, is_delayed: true", 0x28, address + shard + pack(">BQQHI", 0, 0, 0, 10, 1 << 31 | 4096)),
+        ("Peek is_after: true", 0x28, address + shard + pack(">BQ", 4, 41) + hashlib.sha256(address[1:]).digest()[:4] + shard + pack(">BQHI", 1, 0, 10, 4096)),
         ("Peeked end: false", 0x29, pack(">QBHQ", 10, 0, 1, 9) + name("group billing: poison") + batch(row())),
         ("Pull lease: None, batches_keys: true", 0x38, pull(1 << 15 | 10, 0)),
         ("Pulled items: []", 0x39, pack(">H", 0)),

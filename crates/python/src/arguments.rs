@@ -92,9 +92,9 @@ pub(crate) fn start(value: &Value<'_>) -> PyResult<Option<StartAt>> {
     Ok(Some(match value.extract() {
         Ok("oldest") => StartAt::Oldest,
         Ok("end") => StartAt::End,
-        Ok(text) => {
-            return Err(invalid(format!("a start is oldest, end or a datetime, not {text:?}")));
-        }
+        Ok(text) => swarmmq_client::position::parse_start(text).map_err(|_| {
+            invalid(format!("a start is oldest, end, a position or a datetime, not {text:?}"))
+        })?,
         Err(_) => StartAt::Time(time(value)?),
     }))
 }

@@ -17,6 +17,7 @@ use crate::{
     consumer::{self, Consumer},
     error::{exception, invalid},
     exchange::VirtualHost,
+    follower::Follower,
     message::{Message, ReplyFields},
     producer::{self, Producer, TraceContext},
     runtime::{Owned, Runtime},
@@ -191,6 +192,13 @@ impl Client {
         self.call(|client| async move {
             let seen = client.peek_first(&address, start, messages_max).await?;
             Ok(seen.iter().map(Message::seen).collect::<Vec<_>>())
+        })
+    }
+
+    fn follow(&self, address: String, start: &Value<'_>) -> PyResult<Call> {
+        let (start, runtime) = (arguments::start(start)?, self.0.runtime);
+        self.call(|client| async move {
+            Ok(Follower::new(runtime, client.follow(&address, start).await?))
         })
     }
 

@@ -14,6 +14,7 @@ mod client;
 mod consumer;
 mod error;
 mod exchange;
+mod follower;
 mod message;
 mod producer;
 mod runtime;
@@ -30,6 +31,7 @@ mod native {
         client::{Client, clients_ended, connect},
         consumer::Consumer,
         exchange::{HostConnection, QueueState, VirtualHost},
+        follower::Follower,
         message::Message,
         producer::{Producer, Receipt, Schedule},
         warnings::take_warnings,

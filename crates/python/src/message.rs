@@ -10,7 +10,8 @@ use pyo3::{
     types::{PyBytes, PyDateTime, PyDict, PyTzInfo},
 };
 use swarmmq_client::{
-    Bytes, DeliveryOptions, Due, Leased, MessageId, Received, Reply, ReplyTo, Seen, WallTime,
+    Bytes, DeliveryOptions, Due, Leased, MessageId, Offset, Position, Received, Reply, ReplyTo,
+    Seen, ShardId, WallTime,
 };
 
 use crate::{
@@ -35,6 +36,8 @@ struct Content {
     body: Bytes,
     /// The copy for Python, so that a second access costs nothing.
     copied_body: OnceLock<Py<PyBytes>>,
+    shard: ShardId,
+    offset: Offset,
     attempt: u32,
     redelivered: bool,
     published_at: WallTime,
@@ -55,6 +58,8 @@ macro_rules! content {
             headers: $from.headers.clone(),
             body: $from.body.clone(),
             copied_body: OnceLock::new(),
+            shard: $from.shard,
+            offset: $from.offset,
             attempt: 0,
             redelivered: false,
             published_at: $from.published_at,
@@ -147,6 +152,25 @@ impl Message {
         self.0.copied_body.get_or_init(|| PyBytes::new(py, &self.0.body).unbind()).clone_ref(py)
     }
 
+    /// Where it is stored. A `start` takes this text, or `"after:" + position`.
+    #[getter]
+    fn position(&self) -> String {
+        let Content { address, shard, offset, .. } = &*self.0;
+        Position { address: address.clone(), shard: *shard, offset: *offset }.to_string()
+    }
+
+    /// Shard that stores it.
+    #[getter]
+    fn shard(&self) -> u32 {
+        self.0.shard.0
+    }
+
+    /// Its offset in that shard. A later message has a higher one.
+    #[getter]
+    fn offset(&self) -> u64 {
+        self.0.offset.0
+    }
+
     /// 1, plus one for each failed attempt. 0 for a message from `peek`.
     #[getter]
     fn attempt(&self) -> u32 {
@@ -209,7 +233,10 @@ impl Message {
     }
 
     /// The copy is a plain message, which cannot be settled.
-    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyAny>, (Pickled,))> {
+    fn __reduce__<'py>(
+        &self,
+        py: Python<'py>,
+    ) -> PyResult<(Bound<'py, PyAny>, (Pickled, u32, u64))> {
         let it = &*self.0;
         let headers = it.headers.iter().map(|(name, value)| (name.clone(), value.to_vec()));
         let at = if let Some(Due::At(time)) = it.delivery.due { Some(time.0) } else { None };
@@ -219,11 +246,12 @@ impl Message {
             (it.attempt, it.redelivered, it.dead_reason.clone()),
             (at, self.delay(), self.ttl()),
         );
-        Ok((py.get_type::<Self>().getattr("_of")?, (fields,)))
+        Ok((py.get_type::<Self>().getattr("_of")?, (fields, it.shard.0, it.offset.0)))
     }
 
     #[staticmethod]
-    fn _of(fields: Pickled) -> PyResult<Self> {
+    #[pyo3(signature = (fields, shard = 0, offset = 0))]
+    fn _of(fields: Pickled, shard: u32, offset: u64) -> PyResult<Self> {
         let ((id, address, sender, published_ms), (body, key, headers), delivery, times) = fields;
         let ((attempt, redelivered, dead_reason), (at, delay, ttl)) = (delivery, times);
         let due = at.map(|ms| Due::At(WallTime(ms))).or(delay.map(Due::After));
@@ -236,6 +264,8 @@ impl Message {
             headers: headers.into_iter().map(|(name, value)| (name, value.into())).collect(),
             body: body.into(),
             copied_body: OnceLock::new(),
+            shard: ShardId(shard),
+            offset: Offset(offset),
             attempt,
             redelivered,
             published_at: WallTime(published_ms),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import Event
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack, overload
 
@@ -137,6 +137,19 @@ class Client:
     ) -> list[Message]:
         """Reads messages without leasing them, oldest first in each shard. Changes nothing."""
         return await wait(self._native.peek(address, start, _count(messages_max)))
+
+    async def follow(self, address: str, *, start: Start | None = None) -> AsyncIterator[Message]:
+        """Yields stored messages and then new ones, without leasing them. Never ends by itself.
+
+        Raises `FailedError` with code `position_gone` if a message is deleted before it is read.
+        """
+        follower = await wait(self._native.follow(address, start))
+        while True:
+            messages, errors = await wait(follower.next_page())
+            for error in errors:
+                log.warning("message skipped: %s", error)
+            for message in messages:
+                yield message
 
     async def puller(self, address: str, group: str = "default") -> Puller:
         """Returns a puller of this group. Creates address and group if they do not exist."""

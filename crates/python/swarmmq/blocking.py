@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from threading import Event
 from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack, overload
@@ -134,6 +134,18 @@ class Client:
     ) -> list[Message]:
         """Reads messages without leasing them, oldest first in each shard. Changes nothing."""
         return block(self._native.peek(address, start, _count(messages_max)))
+
+    def follow(self, address: str, *, start: Start | None = None) -> Iterator[Message]:
+        """Yields stored messages and then new ones, without leasing them. Never ends by itself.
+
+        Raises `FailedError` with code `position_gone` if a message is deleted before it is read.
+        """
+        follower = block(self._native.follow(address, start))
+        while True:
+            messages, errors = block(follower.next_page())
+            for error in errors:
+                log.warning("message skipped: %s", error)
+            yield from messages
 
     def puller(self, address: str, group: str = "default") -> Puller:
         """Returns a puller of this group. Creates address and group if they do not exist."""

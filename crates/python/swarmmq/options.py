@@ -9,7 +9,7 @@ Data: TypeAlias = bytes | bytearray | memoryview | str
 Duration: TypeAlias = float | timedelta
 """A number is in seconds."""
 Order: TypeAlias = Literal["total", "key", "none"]
-Start: TypeAlias = Literal["oldest", "end"] | datetime
+Start: TypeAlias = Literal["oldest", "end"] | str | datetime
 """A `datetime` needs a time zone, here and in all other arguments."""
 ReceiptStatus: TypeAlias = Literal["done", "gone", "stale"]
 """Committed; the message had left its group; the lease had ended, and nothing changed."""

@@ -301,3 +301,21 @@ def test_a_name_stands_for_its_message(client: swarmmq.Client) -> None:
         with pytest.raises(swarmmq.Error) as refusal:
             producer.send("named", "late", dedup_key="k", replace=True)
         assert refusal.value.code == "too_late"
+
+
+def test_a_sink_follows_an_address_and_resumes_after_its_position(client: Client) -> None:
+    producer = client.producer()
+    receipts = [producer.send("a", body) for body in ("1", "2")]
+    first = next(client.follow("a"))
+    assert (first.shard, first.offset) == (receipts[0].shard, receipts[0].offset)
+    assert pickle.loads(pickle.dumps(first)).position == first.position
+
+    resumed = client.follow("a", start="after:" + first.position)
+    assert next(resumed).body == b"2"
+    producer.send("a", "3")
+    assert next(resumed).body == b"3"
+
+    producer.send("b", "x")
+    with pytest.raises(swarmmq.FailedError) as refused:
+        client.peek("b", start=first.position)
+    assert refused.value.code == "foreign_position"

@@ -313,6 +313,8 @@ impl Event {
     pub fn format(&self) -> u8 {
         match self {
             Self::ReceiptUsed { usage, .. } => usage.format(),
+            Self::GroupCreated { start: Start::Position(_), .. }
+            | Self::GroupRepositioned { start: Start::Position(_), .. } => format::FOURTH,
             Self::Opened(_)
             | Self::Closed(_)
             | Self::Skipped { .. }

@@ -11,6 +11,7 @@ use swarmmq_protocol::{
         ATTEMPTS_MAX, BACKOFF_FIRST, BACKOFF_MAX, DEDUP_WINDOW, LEASE, PLAINTEXT_BYTES_DEFAULT,
         ciphertext_bytes_max,
     },
+    position::Mark,
     time::WallTime,
 };
 
@@ -127,6 +128,8 @@ variants! {
         End = 1,
         /// At the first message published at this time or later.
         Time(WallTime) = 2,
+        /// At or after a position. From data format 4 on.
+        Position(Mark) = 3,
     }
 }
 
@@ -136,6 +139,7 @@ pub fn start_of(start: StartAt) -> Start {
         StartAt::Oldest => Start::Oldest,
         StartAt::End => Start::End,
         StartAt::Time(time) => Start::Time(time),
+        StartAt::Position(mark) => Start::Position(mark),
     }
 }
 

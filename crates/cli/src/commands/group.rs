@@ -28,7 +28,7 @@ use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
     groups::{
         Group, LifetimeArgs, check_expiry, check_start, check_temporary, group_table, missing,
-        name, seek_request,
+        name, note_lost_history, seek_request,
     },
     output::{Failure, Outcomes, note, print, print_line, table},
     parse,
@@ -49,9 +49,9 @@ pub(crate) enum GroupCommand {
         address: String,
         /// Name of the group
         group: String,
-        /// First message of the group: start, end, or a time (2026-01-31T12:00:00Z, seconds since
-        /// 1970, -1h); by default the first group of an address's own begins at the oldest message,
-        /// later groups at the end
+        /// First message of the group: start, end, a time (2026-01-31T12:00:00Z, seconds since
+        /// 1970, -1h), POSITION or after:POSITION; by default the first group of an address's own
+        /// begins at the oldest message, later groups at the end
         #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
         from: Option<StartAt>,
         /// With a wildcard: leave the addresses that exist as they are
@@ -80,7 +80,8 @@ pub(crate) enum GroupCommand {
         address: String,
         /// Name of the group
         group: String,
-        /// New position: start, end, or a time (2026-01-31T12:00:00Z, seconds since 1970, -1h)
+        /// Its next message: start, end, a time (2026-01-31T12:00:00Z, seconds since 1970, -1h),
+        /// POSITION or after:POSITION
         #[arg(long = "to", alias = "from", value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
         to: StartAt,
         /// Only count the messages; change nothing
@@ -424,6 +425,7 @@ async fn seek(
     (dry_run, discard): (bool, Discard),
     as_json: bool,
 ) -> Outcomes<()> {
+    note_lost_history(client, address, Some(to)).await?;
     let info = addresses::info(client, address).await?;
     // Second, so that messages which arrive between the two counts do not count as skipped.
     let Some(AdminResponse::Count { messages: ahead, skipped: Some(skipped) }) =

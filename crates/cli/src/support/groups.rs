@@ -416,6 +416,7 @@ pub(crate) async fn check_start(
         }
         return Ok(());
     }
+    note_lost_history(client, address, Some(start)).await?;
     if !definition(client, address).await?.is_some_and(|info| info.groups.is_empty()) {
         return Ok(());
     }
@@ -435,6 +436,28 @@ pub(crate) async fn check_start(
     }
     let skipped = messages(skipped);
     discard.allow(format!("skip {bound}{skipped} that {address} keeps for its first group")).await
+}
+
+/// Says so if `start` is a time from which the address no longer keeps settled messages.
+pub(crate) async fn note_lost_history(
+    client: &SwarmMq,
+    address: &Address,
+    start: Option<StartAt>,
+) -> Outcomes<()> {
+    let Some(StartAt::Time(time)) = start else { return Ok(()) };
+    let Some(info) = definition(client, address).await? else { return Ok(()) };
+    let min_age = info.settings.min_age.unwrap_or_default();
+    if info.groups.is_empty() || time.plus(min_age) >= parse::now() {
+        return Ok(());
+    }
+    let kept = match min_age.is_zero() {
+        true => "no history".to_owned(),
+        false => format!("a history of only {}", parse::time_span(min_age)),
+    };
+    note(format!(
+        "{address} keeps {kept} (--min-age): what all groups have settled before that is gone"
+    ));
+    Ok(())
 }
 
 pub(crate) fn seek_request(

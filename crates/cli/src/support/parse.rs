@@ -6,6 +6,7 @@ use std::{ops::Range, time::Duration};
 use swarmmq_protocol::{
     frame::StartAt,
     id::Zone,
+    position,
     time::{WallTime, parse_duration, parse_rfc3339},
 };
 
@@ -93,7 +94,8 @@ pub(crate) fn start(text: &str) -> Result<StartAt, String> {
     match text {
         "start" => Ok(StartAt::Oldest),
         "end" => Ok(StartAt::End),
-        _ => match time(text).map_err(|why| format!("{why}; or start, or end"))? {
+        _ if text.contains('/') => position::parse_start(text).map_err(|why| why.to_string()),
+        _ => match time(text).map_err(|why| format!("{why}; or start, end, or a position"))? {
             time if time > now().plus(AHEAD_MAX) => {
                 Err(format!("{} is in the future; times without an offset are UTC", rfc3339(time)))
             }

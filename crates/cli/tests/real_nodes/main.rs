@@ -48,6 +48,7 @@ mod operating;
 mod partition;
 mod peek;
 mod placement;
+mod positions;
 mod power_cut;
 mod prepared;
 mod random_apply;

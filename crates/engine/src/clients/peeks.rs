@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use swarmmq_protocol::{
     error::{Code, Outcome},
-    frame::{Body, Peek, Peeked, Response as Reply},
+    frame::{Body, Peek, Peeked, Response as Reply, StartAt},
     limits::{PEEK_BYTES_MAX, sealed_bytes_max},
 };
 use swarmmq_queues::{owner::Owner, share::Share};
@@ -20,6 +20,7 @@ use crate::{
         purpose::{PeekRequest, Purpose},
         request::ShardRequest,
     },
+    positions,
 };
 
 /// Bytes of all responses under way, at most. A link between nodes queues twice as many.
@@ -87,6 +88,14 @@ impl Clients {
             Ok(shard) => shard,
             Err(code) => return self.fail(connection, request, code, "no such shard"),
         };
+        if let Some(StartAt::Position(mark)) = &frame.start {
+            if let Err((code, why)) = positions::check(cx.shards.catalog(), &frame.address, mark) {
+                return self.fail(connection, request, code, why);
+            }
+            if mark.shard != frame.shard {
+                return self.fail(connection, request, Code::PositionGone, positions::GONE);
+            }
+        }
         let owner = self.name_of(connection).map(Owner::named).unwrap_or_default();
         let state = self.connections.get_mut(&connection).expect("it sent this frame");
         let line = self.peeks.lines.entry(owner).or_default();
@@ -125,6 +134,9 @@ impl Clients {
                     "the leader's answer makes no sense",
                 ),
             },
+            Response::Refused(Code::PositionGone) => {
+                self.fail(connection, request, Code::PositionGone, positions::GONE)
+            }
             Response::Refused(code) => self.fail(connection, request, code, code.text()),
             _ => {
                 let code = Code::NotLeader;

@@ -42,6 +42,7 @@ use self::{
 use crate::{
     context::{Context, stored::Promised, timers::Timer},
     messages::{action::Action, purpose::Requester, request::ShardRequest},
+    positions,
     views::{addresses, backlog},
 };
 
@@ -222,6 +223,9 @@ impl Leader {
             ShardRequest::Inspect { address, start } => {
                 let leader = cx.me();
                 self.inspect(cx, shard, requester, |shard| {
+                    if positions::is_gone(shard.data(), &address, start) {
+                        return Response::Refused(Code::PositionGone);
+                    }
                     Response::Found(addresses::encoded(shard, leader, &address, start))
                 });
             }

@@ -16,7 +16,7 @@ use swarmmq_queues::{
 use swarmmq_replica::shard::{Response, Work, set::ShardIndex};
 
 use super::Leader;
-use crate::{context::Context, messages::purpose::Requester};
+use crate::{context::Context, messages::purpose::Requester, positions};
 
 /// A peek that waits for bytes from disk.
 #[derive(Debug)]
@@ -53,6 +53,9 @@ impl Leader {
             self.reply(cx, requester, Response::Refused(Code::NotLeader));
             return;
         }
+        if positions::is_gone(cx.shards[index].data(), &frame.address, frame.start.map(start_of)) {
+            return self.reply(cx, requester, Response::Refused(Code::PositionGone));
+        }
         let next_offset = cx.shards[index].data().next_offset;
         let mut items = Vec::new();
         let mut bytes = 0;
@@ -68,6 +71,10 @@ impl Leader {
             .take(count_max + 1)
             .map(|(offset, it)| (offset, it.into_owned()))
             .collect();
+        if found.is_empty() {
+            // Those who follow the address continue from there.
+            next = next.max(queue.map_or(0, Queue::end));
+        }
         for (offset, message) in found {
             let Message { place, length, crc, .. } = message;
             let full = items.len() == count_max

@@ -96,6 +96,11 @@ impl Leader {
             }
             None => {}
         }
+        let start = match start {
+            // The address has moved here since, when it was empty.
+            Start::Position(mark) if mark.shard != cx.shards[index].id() => Start::Oldest,
+            start => start,
+        };
         Ok(Some(Event::GroupCreated { address, group, start, revision: group_revision, owner }))
     }
 

@@ -133,5 +133,8 @@ fn start_text(start: swarmmq_protocol::frame::StartAt) -> String {
         Start::Oldest => "the start".to_owned(),
         Start::End => "the end".to_owned(),
         Start::Time(time) => swarmmq_protocol::time::rfc3339(time),
+        Start::Position(mark) => {
+            format!("offset {} of shard {}", mark.first_offset(), mark.shard.0)
+        }
     }
 }

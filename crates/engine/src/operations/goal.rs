@@ -28,7 +28,7 @@ use swarmmq_replica::shard::{delivery::Departure, set::ShardIndex};
 use super::{
     NO_CHANGES,
     group::GroupGoal,
-    step::{Phase, Step, commit_in_catalog, make_address},
+    step::{Phase, Step, check_position, commit_in_catalog, make_address},
 };
 use crate::{
     context::Context, messages::request::ShardRequest, views::addresses::OWN_SETTINGS_NEED_FORMAT,
@@ -401,6 +401,9 @@ fn inspect(cx: &Context, request: &AdminRequest, phase: &mut Phase) -> Step {
     if std::mem::replace(phase, Phase::Sent) == Phase::Sent {
         return Step::Done;
     }
+    if let Some(Start::Position(mark)) = start {
+        return check_position(cx, &address, mark);
+    }
     let is_backlog = matches!(request, AdminRequest::Group(GroupRequest::Backlog { .. }));
     let request_for = |shard| match is_backlog {
         true => (shard, ShardRequest::Backlog { address: address.clone() }),
@@ -640,6 +643,10 @@ fn seek(
     let exists = addresses.get(address).is_some_and(|entry| entry.groups.contains_key(group));
     if *phase == Phase::Begun && !exists {
         return Step::no_such_group();
+    }
+    if let (Phase::Begun, Start::Position(mark)) = (&phase, start) {
+        *phase = Phase::Confirmed;
+        return check_position(cx, address, mark);
     }
     let event = Event::GroupRepositioned { address: address.clone(), group: group.clone(), start };
     in_all_shards(cx, address, &event, phase)

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
 use swarmmq_queues::settings::{Settings, Start, start_of};
 use swarmmq_replica::shard::set::ShardIndex;
 
-use super::step::{Step, commit_in_catalog, make_address};
+use super::step::{Step, check_position, commit_in_catalog, make_address};
 use crate::{context::Context, messages::request::ShardRequest};
 
 /// Time after which a reply that its requester does not read is deleted.
@@ -36,6 +36,8 @@ pub(super) struct GroupGoal {
     name: GroupName,
     /// Where the group starts if this operation creates it. Taken at creation.
     start: Option<Start>,
+    /// The leader was asked whether it keeps the messages from that start on.
+    is_start_checked: bool,
     lifetime: Lifetime,
     reason: Reason,
     /// This operation has created the group.
@@ -52,6 +54,7 @@ impl GroupGoal {
             start: frame.start.map(start_of),
             lifetime: Lifetime::Permanent,
             reason: Reason::Consumer { resumes: frame.resumes },
+            is_start_checked: false,
             is_new: false,
             prepared: None,
         }
@@ -69,6 +72,7 @@ impl GroupGoal {
             start,
             lifetime,
             reason: Reason::Operator,
+            is_start_checked: false,
             is_new: false,
             prepared: None,
         }
@@ -91,6 +95,7 @@ impl GroupGoal {
     /// Requests the group again from the shards that can answer.
     pub(super) fn prepare_again(&mut self) {
         self.prepared = None;
+        self.is_start_checked = false;
     }
 
     /// Whether some shards of the address can answer although one of them cannot.
@@ -115,18 +120,15 @@ impl GroupGoal {
                 None => Step::Fail(Code::AddressRemoved, "the address was removed"),
             };
         }
+        if let (None, Some(Start::Position(mark))) = (known, self.start)
+            && !self.is_start_checked
+        {
+            let step = check_position(cx, address, mark);
+            self.is_start_checked = matches!(step, Step::Send(_));
+            return step;
+        }
         let (Some(of), Some(entry)) = (of, catalog.addresses.get(address)) else {
-            let order = match of {
-                Some(of) => of.order,
-                None if address.is_dead_letter() => {
-                    return Step::Fail(
-                        Code::NoSuchAddress,
-                        "no such address, and therefore no dead letters",
-                    );
-                }
-                None => Order::Total,
-            };
-            return make_address(cx, address, (order, 1), first_settings(cx, address));
+            return create_address(cx, address, of);
         };
         let Some(group) = known else {
             let start = self.start.take().or_else(|| self.default_start(catalog, entry));
@@ -229,6 +231,17 @@ impl GroupGoal {
         };
         (!self.is_new && lifetime != self.lifetime).then_some(Step::Fail(Code::Exists, why))
     }
+}
+
+/// Creates the address of a group.
+///
+/// * `base`: the entry of the address whose dead letters it has.
+fn create_address(cx: &Context, address: &Address, base: Option<&Entry>) -> Step {
+    if base.is_none() && address.is_dead_letter() {
+        return Step::Fail(Code::NoSuchAddress, "no such address, and therefore no dead letters");
+    }
+    let order = base.map_or(Order::Total, |base| base.order);
+    make_address(cx, address, (order, 1), first_settings(cx, address))
 }
 
 /// The settings of an address that its first group creates. Replies can be as large as requests.

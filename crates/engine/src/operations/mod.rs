@@ -61,6 +61,7 @@ use crate::{
         recovery::{Query, RecoveryAction},
         request::ShardRequest,
     },
+    positions,
     rights::{self, Denied},
     views::{
         addresses,
@@ -539,6 +540,9 @@ impl Operation {
         {
             let (code, why) = why_gone(&frame.address, &frame.group, code == Code::NoSuchGroup);
             return cx.actions.fail(&self.client, code, &why);
+        }
+        if code == Code::PositionGone {
+            return cx.actions.fail(&self.client, code, positions::GONE);
         }
         // No shard has a group that the catalog refuses. At most its address was committed.
         let is_group_refused = self.awaits_cluster

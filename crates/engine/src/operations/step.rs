@@ -9,14 +9,16 @@ use swarmmq_protocol::{
     id::{Address, NodeId},
     mac,
     order::Order,
+    position::Mark,
     shard_set::ShardSet,
 };
-use swarmmq_queues::event::Event;
+use swarmmq_queues::{event::Event, settings::Start};
 use swarmmq_replica::shard::{entry::Command, set::ShardIndex};
 
 use crate::{
     context::{Context, loads::BUSY_COST},
     messages::request::ShardRequest,
+    positions,
 };
 
 /// Difference in the load of shards that matters for a new address.
@@ -103,4 +105,14 @@ fn quiet_shards(cx: &Context, address: &Address, count: u32) -> ShardSet {
         cx.shards[shard].id()
     };
     (0..count).map(choose).collect()
+}
+
+/// Asks the leader of `address` whether a group can begin at `mark`.
+pub(super) fn check_position(cx: &Context, address: &Address, mark: Mark) -> Step {
+    if let Err((code, why)) = positions::check_for_group(cx.shards.catalog(), address, &mark) {
+        return Step::Fail(code, why);
+    }
+    let start = Some(Start::Position(mark));
+    let request_for = |shard| (shard, ShardRequest::Inspect { address: address.clone(), start });
+    Step::Send(cx.shards.holding(address).into_iter().map(request_for).collect())
 }

@@ -14,22 +14,10 @@ use crate::{
     error::Outcome,
     id::{Address, Attempt, ConsumerId, GroupName, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, REASON_BYTES_MAX},
+    position::{Mark, StartAt},
     range_map::{Key, count_of},
     time::WallTime,
 };
-
-variants! {
-    /// First message that a new group receives.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum StartAt {
-        /// The oldest message that is stored.
-        Oldest = 1,
-        /// The next message that is published.
-        End = 2,
-        /// The first message published at this time or later.
-        Time(WallTime) = 3,
-    }
-}
 
 /// A message that a consumer holds, as the consumer reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -742,14 +730,20 @@ impl Peeked {
 
 /// Appends a start that may be left to the cluster.
 fn put_start(start: Option<StartAt>, out: &mut BytesMut) {
-    let (kind, time) = match start {
+    let (kind, number) = match start {
         None => (0, 0),
         Some(StartAt::Oldest) => (1, 0),
         Some(StartAt::End) => (2, 0),
         Some(StartAt::Time(time)) => (3, time.0),
+        Some(StartAt::Position(mark)) => (4, mark.offset.0),
     };
     out.put_u8(kind);
-    out.put_u64(time);
+    out.put_u64(number);
+    if let Some(StartAt::Position(mark)) = start {
+        out.put_u32(mark.address_hash);
+        out.put_u32(mark.shard.0);
+        out.put_u8(mark.is_after.into());
+    }
 }
 
 fn read_start(reader: &mut Reader) -> Result<Option<StartAt>, DecodeError> {
@@ -758,6 +752,12 @@ fn read_start(reader: &mut Reader) -> Result<Option<StartAt>, DecodeError> {
         (1, 0) => Ok(Some(StartAt::Oldest)),
         (2, 0) => Ok(Some(StartAt::End)),
         (3, time) => Ok(Some(StartAt::Time(WallTime(time)))),
+        (4, offset) => Ok(Some(StartAt::Position(Mark {
+            offset: Offset(offset),
+            address_hash: reader.u32()?,
+            shard: ShardId(reader.u32()?),
+            is_after: reader.flag("after")?,
+        }))),
         _ => Err(DecodeError::Invalid("start")),
     }
 }

@@ -34,7 +34,7 @@ pub use self::{
     availability::Availability,
     consume::{
         Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked, PeekedItem, Settle,
-        SettleAction, SettleItem, Settled, SettledRun, SettledRuns, StartAt, Subscribe, Subscribed,
+        SettleAction, SettleItem, Settled, SettledRun, SettledRuns, Subscribe, Subscribed,
         SubscriptionEnded, Unsubscribe,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
@@ -46,6 +46,7 @@ pub use self::{
     },
     pull::{LeaseName, LeaseReceipt, Pull, Pulled, PulledItem, ReceiptError, SettleReceipt},
 };
+pub use crate::position::StartAt;
 
 /// Bytes of a frame's header.
 pub const FRAME_HEADER_BYTES: usize = 16;

@@ -9,6 +9,7 @@
 
 mod eviction;
 pub mod expiry;
+pub mod history;
 mod memory;
 mod redrives;
 pub mod retries;
@@ -25,6 +26,7 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
+use self::history::Deleted;
 use crate::{
     dedup_keys::UsedKey,
     group::{Group, Messages},
@@ -71,6 +73,8 @@ pub struct Queue {
     pub groups: BTreeMap<GroupName, Box<Group>>,
     /// Messages that producers have added.
     pub published: Tally,
+    /// How far its messages were deleted.
+    pub deleted: Deleted,
 }
 
 impl Queue {
@@ -214,6 +218,7 @@ impl Queue {
             bytes: 0,
             groups: BTreeMap::new(),
             published: Tally::default(),
+            deleted: Deleted::default(),
         }
     }
 
@@ -264,6 +269,7 @@ impl Queue {
         match start {
             Start::Oldest => 0,
             Start::End => next_offset,
+            Start::Position(mark) => mark.first_offset().min(next_offset),
             Start::Time(time) => self
                 .messages
                 .scan(0, |chunk| chunk.times().1 >= time)
@@ -375,6 +381,7 @@ impl Queue {
         if message.due_at().is_some() {
             return Some(message);
         }
+        self.deleted.include(offset);
         for group in self.groups.values_mut() {
             if group.wants(offset) {
                 group.dequeue((&self.messages, self.order), offset, &message);
@@ -396,7 +403,8 @@ impl Queue {
         offsets: Range<u64>,
         mut removed: impl FnMut(&Message),
     ) {
-        self.messages.remove_all(offsets.clone(), |_, message| {
+        self.messages.remove_all(offsets.clone(), |offset, message| {
+            self.deleted.include(offset);
             self.bytes -= u64::from(message.length);
             removed(message);
         });
@@ -414,6 +422,7 @@ impl Queue {
         let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
         let gone =
             self.messages.remove_chunks(|it| !it.has_redriven() && is_gone(it) && !is_named(it));
+        gone.iter().for_each(|chunk| self.deleted.include(*chunk.offsets().end()));
         self.bytes -= gone.iter().map(|it| it.payload_bytes()).sum::<u64>();
         if self.doubles > 0 && !gone.is_empty() {
             self.doubles = self.count_doubles();
@@ -424,6 +433,9 @@ impl Queue {
     /// Removes all messages, and returns the due ones and the delayed ones. Cost: O(groups).
     pub(crate) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
         self.groups.values_mut().for_each(|group| group.forget_messages());
+        if let Some(last) = self.messages.last_offset() {
+            self.deleted.include(last);
+        }
         (self.doubles, self.bytes) = (0, 0);
         (self.messages.take(), self.delayed.take())
     }

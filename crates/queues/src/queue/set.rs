@@ -105,6 +105,11 @@ impl Queues {
         from.take_while(move |(it, _)| it.as_str().starts_with(prefix)).map(|(_, it)| &**it)
     }
 
+    /// All queues in no order, for a change that leaves the idle ones idle.
+    pub(super) fn each_mut(&mut self) -> impl Iterator<Item = &mut Queue> {
+        self.active.values_mut().chain(self.idle.values_mut()).map(AsMut::as_mut)
+    }
+
     pub(crate) fn active_mut(&mut self) -> impl Iterator<Item = &mut Queue> {
         self.active.values_mut().map(AsMut::as_mut)
     }

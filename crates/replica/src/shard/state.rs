@@ -27,6 +27,8 @@ use swarmmq_queues::{
 use super::entry::{Command, Entry};
 use crate::raft::{group::FOUNDING_INDEX, membership::Membership};
 
+/// The extension that says how far each queue has deleted its messages. It is not canonical.
+const DELETIONS: u8 = 1;
 /// The extension that holds [`Catalog::ephemeral`], from data format 4 on.
 const EPHEMERAL: u8 = extension::REQUIRED;
 /// The extension that holds [`Catalog::wait_limits`], from data format 4 on.
@@ -150,7 +152,7 @@ impl ReplicaState {
     pub(crate) fn to_pieces(&self) -> Vec<Bytes> {
         let mut pieces = self.data.pieces_after(self.encode_head());
         let mut extensions = BytesMut::new();
-        self.put_extensions(&mut extensions);
+        self.put_extensions(&mut extensions, Form::Whole);
         if !extensions.is_empty() {
             pieces.push(extensions.freeze());
         }
@@ -172,12 +174,18 @@ impl ReplicaState {
     fn encode(&self, form: Form) -> BytesMut {
         let mut out = self.encode_head();
         self.data.put(&mut out, form);
-        self.put_extensions(&mut out);
+        self.put_extensions(&mut out, form);
         out
     }
 
     /// Appends the state that format 3 lacks. A state without any has the bytes of that format.
-    fn put_extensions(&self, out: &mut BytesMut) {
+    fn put_extensions(&self, out: &mut BytesMut, form: Form) {
+        if form != Form::Canonical && self.format >= FOURTH {
+            let deletions = self.data.queues.deletions();
+            if !deletions.is_empty() {
+                extension::put(out, DELETIONS, &deletions.to_bytes());
+            }
+        }
         if !self.catalog.ephemeral.is_empty() {
             extension::put(out, EPHEMERAL, &self.catalog.ephemeral.to_bytes());
         }
@@ -191,8 +199,12 @@ impl ReplicaState {
 
     /// Adds what the extensions at the end of a snapshot hold.
     fn extended(mut self, extensions: &[u8]) -> Result<Self, DecodeError> {
-        let [ephemeral, wait_limits, own_settings] =
-            extension::read(extensions, [EPHEMERAL, WAIT_LIMITS, OWN_SETTINGS])?;
+        let [deletions, ephemeral, wait_limits, own_settings] =
+            extension::read(extensions, [DELETIONS, EPHEMERAL, WAIT_LIMITS, OWN_SETTINGS])?;
+        if let Some(deletions) = deletions {
+            let deletions = Field::from_bytes(Bytes::copy_from_slice(deletions))?;
+            self.data.queues.restore_deletions(&deletions);
+        }
         if let Some(own_settings) = own_settings {
             self.catalog.own_settings = Field::from_bytes(Bytes::copy_from_slice(own_settings))?;
             let exists = |address| self.catalog.addresses.contains_key(address);
@@ -405,6 +417,27 @@ mod tests {
             apply_in(4, &mut state, removal);
             assert!(state.catalog.wait_limits.is_empty());
         }
+    }
+
+    #[test]
+    fn how_far_a_queue_has_deleted_is_in_its_snapshots_but_not_in_the_digest() {
+        use swarmmq_protocol::{order::Order, shard_set::ShardSet};
+        use swarmmq_queues::queue::Queue;
+
+        let address = Address::parse("a").unwrap();
+        let layout = (Order::Total, ShardSet::first(1));
+        let mut state = ReplicaState { format: FOURTH, ..ReplicaState::default() };
+        let create = || Queue::new(address.clone(), layout, Default::default(), 1);
+        state.data.queues.get_or_create(&address, create);
+        let digest = state.digest();
+        state.data.queues.restore_deletions(&[(address.clone(), 42)].into());
+
+        let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
+        let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();
+
+        assert_eq!(whole.data.queues[&address].end(), 42);
+        assert_eq!(moved.data.queues[&address].end(), 42);
+        assert_eq!(state.digest(), digest);
     }
 
     #[test]

@@ -247,6 +247,7 @@ impl Work {
             .env("SWARMMQ_ATTEMPT", message.attempt.to_string())
             .env("SWARMMQ_SHARD", message.shard.0.to_string())
             .env("SWARMMQ_OFFSET", message.offset.0.to_string())
+            .env("SWARMMQ_POSITION", message.position().to_string())
             .env("SWARMMQ_PUBLISHED_AT", parse::rfc3339(message.published_at))
             .envs(sealed_variables(message.key.as_ref(), &message.headers));
         if !message.dead_reason.is_empty() {

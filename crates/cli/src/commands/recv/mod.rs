@@ -57,8 +57,8 @@ pub(crate) struct RecvArgs {
     /// End after this many messages
     #[arg(short = 'n', long = "number", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     number: Option<u64>,
-    /// First message of a new group: start, end, or a time (2026-01-31T12:00:00Z, seconds since
-    /// 1970, -1h)
+    /// First message of a new group or of --peek: start, end, a time (2026-01-31T12:00:00Z, seconds
+    /// since 1970, -1h), POSITION or after:POSITION
     #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse::start)]
     from: Option<StartAt>,
     #[command(flatten)]
@@ -72,6 +72,9 @@ pub(crate) struct RecvArgs {
     /// With --peek: print the messages that are not due yet instead
     #[arg(long, requires = "peek", conflicts_with = "from")]
     delayed: bool,
+    /// With --peek: wait for further messages; fails if one is deleted before it is printed
+    #[arg(long, requires = "peek", conflicts_with = "delayed")]
+    follow: bool,
     /// Send what the command prints as the reply to a request, if it exits with 0
     #[arg(long, requires = "exec")]
     reply: bool,
@@ -260,8 +263,8 @@ async fn receive(
     client.close().await;
     if tally.acks.failed() > 0 {
         note(format!(
-            "{} messages were processed, but their acknowledgement failed or is unknown; they may be redelivered",
-            tally.acks.failed()
+            "the acknowledgement of {} failed or is unknown; what was processed may be redelivered",
+            addresses::messages(tally.acks.failed())
         ));
     }
     conclude(args, result?, tally, left.or(missing_key.map(lacks_key)))

@@ -7,7 +7,9 @@ use tokio::time::Instant;
 
 use super::{RecvArgs, Unopened};
 use crate::support::{
+    addresses::address,
     discover::Target,
+    groups::note_lost_history,
     line::{Format, Line},
     output::{Failure, Outcomes},
     writer::Writer,
@@ -27,6 +29,7 @@ pub(super) async fn run(
     tokio::select! {
         biased;
         result = print(args, &client, format) => result,
+        () = super::sleep_until(until), if args.follow && args.number.is_none() => Ok(0),
         () = super::sleep_until(until) => Err(Failure::new(
             8,
             "timeout",
@@ -39,16 +42,23 @@ pub(super) async fn run(
 async fn print(args: &RecvArgs, client: &SwarmMq, format: Format) -> Outcomes<u8> {
     let number =
         args.number.map_or(usize::MAX, |number| usize::try_from(number).unwrap_or(usize::MAX));
-    let mut peeking = match args.delayed {
-        true => client.peek_delayed(&args.addresses[0], number).await?,
-        false => client.peek_pages(&args.addresses[0], args.from, number).await?,
+    let name = &args.addresses[0];
+    note_lost_history(client, &address(name)?, args.from).await?;
+    let mut peeking = if args.delayed {
+        client.peek_delayed(name, number).await?
+    } else if args.follow {
+        client.follow(name, args.from).await?
+    } else {
+        client.peek_pages(name, args.from, number).await?
     };
     let mut output = Writer::for_text()?;
     let mut seen: u64 = 0;
     let mut unopened = Unopened::default();
-    while let Some(page) = peeking.next_page().await? {
+    while args.left(seen) > 0
+        && let Some(page) = peeking.next_page().await?
+    {
         let mut lines = Vec::new();
-        for message in page {
+        for message in page.into_iter().take(number - seen as usize) {
             seen += 1;
             match message {
                 Ok(message) => format.put(&mut lines, &Line::seen(&message), &message.body),
