@@ -341,13 +341,15 @@ variants! {
         } = 23,
         /// Ends all join tokens that were not used.
         RevokeJoinTokens = 25,
+        /// Asks the leaders of all shards where messages of each key epoch are stored.
+        KeyUses = 150,
     }
 }
 
 impl AccessRequest {
     /// Whether it changes nothing.
     pub fn only_reads(&self) -> bool {
-        matches!(self, Self::GetRoster | Self::Confirmations { .. } | Self::List)
+        matches!(self, Self::GetRoster | Self::Confirmations { .. } | Self::List | Self::KeyUses)
     }
 }
 

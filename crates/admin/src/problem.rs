@@ -81,6 +81,7 @@ kinds! {
         Configuration = 39, "configuration", "A `node.toml` is not in force, or does not fit";
         Journal = 40, "journal", "A node cannot write its history";
         Restored = 41, "restored", "A restored cluster waits for `access rotate`";
+        KeysExposed = 150, "keys_exposed", "Revoked or replaced keys still open new messages";
         Override = 42, "override", "An override is in force";
         Draining = 43, "draining", "A node drains or stops";
         ZoneCritical = 44, "zone_critical", "A zone has a majority, and the nodes allow nothing better";

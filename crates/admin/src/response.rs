@@ -78,6 +78,8 @@ variants! {
         Roster(Box<RosterState>) = 19,
         /// Response to `Confirmations`.
         Confirmations(Confirmations) = 21,
+        /// Response to `KeyUses`. `None`: the leader of a shard has not responded.
+        KeyUses(Option<crate::key_uses::KeyUses>) = 150,
         /// Response to `List` of principals.
         Principals(Vec<PrincipalInfo>) = 24,
         /// Response to `RecoveryPlan`: every shard that has lost its majority for good, the cluster

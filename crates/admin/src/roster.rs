@@ -11,15 +11,17 @@ use swarmmq_protocol::{
     frame::WatchKeys,
     id::{KeyId, NodeId},
     key_pair::{PUBLIC_KEY_BYTES, PrivateKey, PublicKey, SIGNATURE_BYTES},
-    limits::{PRINCIPALS_MAX, RULES_MAX},
+    limits::{FRAME_BYTES_MAX, PRINCIPALS_MAX, RULES_MAX},
     mac::sha256,
     principal::{ROOT, Source},
 };
 
 use crate::access::{Pattern, Rules, Verb};
 
-/// Bytes of the largest roster. It fits one frame.
-pub const ROSTER_BYTES_MAX: usize = 3 << 20;
+/// Bytes of the largest roster. It fits one frame, with the names of all principals beside it.
+pub const ROSTER_BYTES_MAX: usize = FRAME_BYTES_MAX - (64 << 10);
+/// Bytes of the largest roster that nodes of release 0.2.0 accept.
+pub const FIRST_ROSTER_BYTES_MAX: usize = 3 << 20;
 /// Versions that an [`Edition`] names: its own, and those before.
 pub const LINEAGE_MAX: usize = 256;
 /// What a signature adds to metadata.
@@ -27,6 +29,9 @@ pub const METADATA_SIGNATURE_BYTES: usize = PUBLIC_KEY_BYTES + SIGNATURE_BYTES;
 
 const ROSTER_LABEL: &str = "swarmmq/roster/v1";
 const METADATA_LABEL: &str = "swarmmq/metadata/v1";
+/// Among the authors of an edition that [owes a rotation](Edition::owes_rotation). There it is
+/// signed, and readers that do not know it take it for the hash of an author.
+pub const ROTATION_OWED: [u8; 16] = *b"rotation is owed";
 
 record! {
     /// The part of a roster that every client gets. It names no principal.
@@ -68,6 +73,12 @@ impl Edition {
     pub fn follows(&self, earlier: &Self) -> bool {
         let steps = self.version.saturating_sub(earlier.version) as usize;
         steps >= LINEAGE_MAX || steps > 0 && self.lineage.get(steps) == earlier.lineage.first()
+    }
+
+    /// Whether a right was taken away while the roster had no space for new key epochs. Then
+    /// current epochs are known to keys that have no right to them.
+    pub fn owes_rotation(&self) -> bool {
+        self.authors.contains(&ROTATION_OWED)
     }
 
     /// Whether `frame` names version `first` of this roster, or a later one up to this.
@@ -269,6 +280,13 @@ impl Roster {
     /// The epochs that were not dropped.
     pub fn epochs(&self) -> impl Iterator<Item = (KeyId, &KeyEpoch)> {
         self.grants.keys().filter_map(|id| Some((*id, self.contents.epochs.get(id)?)))
+    }
+
+    /// Whether all readers of `address` have a key of this epoch. An ended one may have kept its
+    /// grants only for the addresses of its stored messages.
+    pub fn has_grants(&self, id: KeyId, address: &str) -> bool {
+        let mut grants = self.grants.get(&id).into_iter().flatten();
+        grants.any(|grant| grant.prefix.covers(address))
     }
 
     /// The part for `holder`. `None`: it is the key of no member. Cost: O(grants).

@@ -7,7 +7,11 @@ use std::{
 
 use swarmmq_admin::{
     access::{AccessRequest, Pattern, QuotaChanges, Verb},
-    roster::{Confirmations, Member, Members, Roster, RosterState, sign_metadata},
+    key_uses::KeyUses,
+    roster::{
+        Confirmations, FIRST_ROSTER_BYTES_MAX, Member, Members, ROSTER_BYTES_MAX, Roster,
+        RosterState, sign_metadata,
+    },
 };
 use swarmmq_client::{
     Address, AdminRequest, AdminResponse, Code, Error, Metadata, Options, SwarmMq,
@@ -18,7 +22,7 @@ use swarmmq_protocol::{
     key_pair::PublicKey,
     principal::{PrincipalName, ROOT},
 };
-use swarmmq_seal::{RosterError, Rotation};
+use swarmmq_seal::{RosterError, Rotation, Space};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
@@ -60,6 +64,8 @@ pub struct Change {
     pub old: Roster,
     /// The one that counts now.
     pub new: Roster,
+    /// Whether ended epochs may have kept only the grants of their stored messages.
+    is_tight: bool,
 }
 
 /// The roster of the cluster.
@@ -68,6 +74,26 @@ pub async fn state(client: &SwarmMq) -> Outcomes<RosterState> {
         Some(AdminResponse::Roster(state)) => Ok(*state),
         _ => Err(unexpected()),
     }
+}
+
+/// Where messages of each key epoch are stored. `None`: a shard has not responded.
+async fn key_uses(client: &SwarmMq) -> Outcomes<Option<KeyUses>> {
+    match client.admin(AdminRequest::Access(AccessRequest::KeyUses)).await? {
+        Some(AdminResponse::KeyUses(uses)) => Ok(uses),
+        _ => Err(unexpected()),
+    }
+}
+
+/// The space for the roster after `old`. A failure must not hold up a revocation.
+async fn space(client: &SwarmMq, old: &Roster) -> Space {
+    let failure = match key_uses(client).await {
+        Ok(uses) => return Space { bytes_max: ROSTER_BYTES_MAX, uses },
+        Err(failure) => failure,
+    };
+    note(format!("warning: cannot make space in the roster: {}", failure.message));
+    let is_large = old.to_bytes().len() > FIRST_ROSTER_BYTES_MAX;
+    let bytes_max = if is_large { ROSTER_BYTES_MAX } else { FIRST_ROSTER_BYTES_MAX };
+    Space { bytes_max, uses: None }
 }
 
 impl Operator {
@@ -83,13 +109,42 @@ impl Operator {
         &self,
         client: &SwarmMq,
         terms: &Terms,
+        edit: impl FnMut(&mut Members) -> Outcomes<()>,
+    ) -> Outcomes<Change> {
+        let change = self.submit(client, terms, edit).await?;
+        if change.is_tight
+            && let Err(failure) = self.grant_latecomers(client, &change.new).await
+        {
+            note(format!(
+                "warning: messages that were stored during this change may wait for their keys: {}\n  next: `swarmmq access rotate`",
+                failure.message
+            ));
+        }
+        Ok(change)
+    }
+
+    /// Brings back the grants of messages that were stored while `roster` was being made.
+    async fn grant_latecomers(&self, client: &SwarmMq, roster: &Roster) -> Outcomes<()> {
+        let Some(uses) = key_uses(client).await? else {
+            return Err(Failure::new(6, "busy", "a shard does not respond", ""));
+        };
+        if uses.exceed(roster) {
+            self.submit(client, &Rotation::None.into(), |_| Ok(())).await?;
+        }
+        Ok(())
+    }
+
+    async fn submit(
+        &self,
+        client: &SwarmMq,
+        terms: &Terms,
         mut edit: impl FnMut(&mut Members) -> Outcomes<()>,
     ) -> Outcomes<Change> {
         for _ in 0..ATTEMPTS_MAX {
             // In this order: another command here may remember a roster at any time.
             let (remembered, state) = (self.remembered()?, state(client).await?);
             let is_restored = state.is_restored;
-            let change = self.plan(state, remembered, &terms.rotation, &mut edit)?;
+            let change = self.plan(client, state, remembered, &terms.rotation, &mut edit).await?;
             self.sign_orphaned_metadata(client, &change).await;
             let (roster, overlap) = (change.new.to_bytes(), terms.overlap);
             let request =
@@ -111,8 +166,9 @@ impl Operator {
         Err(Failure::new(6, "busy", message, "run the command again"))
     }
 
-    fn plan(
+    async fn plan(
         &self,
+        client: &SwarmMq,
         RosterState { roster: old, overlapping, is_restored }: RosterState,
         remembered: Option<Roster>,
         rotation: &Rotation,
@@ -140,8 +196,13 @@ impl Operator {
             let or = "or replace root's key: `swarmmq access rotate root --overlap 0 --out FILE`";
             check_root(root, earlier[0], or)?;
         }
-        let new = self.key.next_roster(&earlier, members, rotation, &mut random)?;
-        Ok(Change { old, new })
+        match self.key.next_roster(&earlier, members.clone(), rotation, &mut random) {
+            Err(RosterError::TooLarge(_)) => {}
+            new => return Ok(Change { new: new?, old, is_tight: false }),
+        }
+        let space = space(client, &old).await;
+        let new = self.key.next_roster_within(&space, &earlier, members, rotation, &mut random)?;
+        Ok(Change { old, new, is_tight: space.uses.is_some() })
     }
 
     /// Only the operator knows of changes that neither the backup nor the file has.
@@ -255,7 +316,7 @@ impl From<RosterError> for Failure {
                 6,
                 "limit",
                 message,
-                "use fewer rules with shorter prefixes, or remove principals; `swarmmq access keys` shows the old keys that stored messages still need",
+                "let principals publish to narrower prefixes, give them fewer rules, or remove some; `swarmmq access keys` shows the old keys that stored messages still need",
             ),
         }
     }

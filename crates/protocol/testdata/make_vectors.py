@@ -260,6 +260,7 @@ def admin():
         ("ConsumerDied", 113, address, group, consumer, secret, 1),
         ("OwnSettingsChange", 120, address, 6, 1),
         ("OwnSettingsList", 121, "shop.>", some(address)),
+        ("Access(KeyUses", 150),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -294,6 +295,7 @@ def admin():
         ("ClockCheck", 92, 3, 600_000, TIME_MS, 12),
         ("Watch", 110, 2, 1, [3, 5], [(address, 5, "content")]),
         ("OwnSettings", 121, [(address, 6)]),
+        ("KeyUses", 150, some([(1 << 40, [address])])),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -12,6 +12,7 @@
 
 mod compression;
 mod derive;
+mod grantees;
 mod key_file;
 mod key_schedule;
 mod keyring;
@@ -36,7 +37,7 @@ pub use keys::{Keys, KeysError};
 pub use loot::Loot;
 #[cfg(feature = "planted-bugs")]
 pub use master_key::KeyBug;
-pub use master_key::{ClusterKeys, MasterKey, RosterError, Rotation};
+pub use master_key::{ClusterKeys, MasterKey, RosterError, Rotation, Space};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};
 pub use plaintext::{ContentError, Opened, Origin, UserHeader};
 pub use seal::{Draft, OpenError, Opener, SealError, Sealer};

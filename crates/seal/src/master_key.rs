@@ -7,9 +7,10 @@ use std::{
 
 use swarmmq_admin::{
     access::{Pattern, Verb},
+    key_uses::KeyUses,
     roster::{
-        Contents, Edition, KeyBox, KeyEpoch, LINEAGE_MAX, Member, Members, ROSTER_BYTES_MAX,
-        Roster, author,
+        Contents, Edition, FIRST_ROSTER_BYTES_MAX, KeyBox, KeyEpoch, LINEAGE_MAX, Member, Members,
+        ROTATION_OWED, Roster, author,
     },
 };
 use swarmmq_protocol::{
@@ -23,13 +24,17 @@ use swarmmq_protocol::{
 use zeroize::Zeroizing;
 
 use crate::{
-    derive::{Secret, SessionKey, expand, key_at},
+    derive::{Secret, expand, key_at},
+    grantees::{Grantees, Planned, bytes_of},
     key_file::{KeyringError, check, push_digits, secret_of_text, text_with_capacity},
     keyring::ClientKeyring,
     keys::Keys,
     node_keyring::NodeKeyring,
     wrap::{BOX_LABEL, BoxedKeys, Statement, digest_of, draw},
 };
+
+/// Bytes that stay free for revocations without new epochs. Each adds to the lineage.
+const REVOCATION_BYTES: usize = 4096;
 
 /// The secret from which all keys of messages are derived, and which signs rosters.
 #[derive(Clone)]
@@ -48,6 +53,8 @@ pub enum KeyBug {
     KeepEpochsOfLostKey,
     /// A new principal gets the epochs of an earlier one of its name.
     InheritEpochsByName,
+    /// A rotation that had no space is never made up for.
+    ForgetOwedRotation,
 }
 
 /// Which senders begin a new key epoch, beside those that a loss of rights concerns.
@@ -59,6 +66,25 @@ pub enum Rotation {
     Of(String),
     /// All.
     All,
+}
+
+/// What a cluster has said about the space for its roster.
+#[derive(Clone, Debug)]
+pub struct Space {
+    /// Largest roster that it accepts.
+    pub bytes_max: usize,
+    /// Where it stores messages of each epoch. `None`: unknown.
+    pub uses: Option<KeyUses>,
+}
+
+/// One way to make the next roster.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    /// `None`: no sender begins a new epoch, and the roster owes that.
+    rotation: Option<&'a Rotation>,
+    /// Epochs that have ended before keep only the grants for these. `None`: they keep all.
+    uses: Option<&'a KeyUses>,
+    bytes_max: usize,
 }
 
 /// Why there is no next roster. Nothing changed.
@@ -176,10 +202,92 @@ impl MasterKey {
     pub fn next_roster(
         &self,
         earlier: &[&Roster],
-        mut members: Members,
+        members: Members,
         rotation: &Rotation,
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Roster, RosterError> {
+        let bytes_max = FIRST_ROSTER_BYTES_MAX - REVOCATION_BYTES;
+        let attempt = Attempt { rotation: Some(rotation), uses: None, bytes_max };
+        self.try_roster(earlier, members, attempt, random)
+    }
+
+    /// As [`MasterKey::next_roster`], if that is too large. Epochs that have ended before keep only
+    /// the grants that stored messages need.
+    ///
+    /// If that does not suffice, a change that only takes rights away begins no epochs, and the
+    /// roster [owes a rotation](Edition::owes_rotation). The next one with space rotates all.
+    pub fn next_roster_within(
+        &self,
+        space: &Space,
+        earlier: &[&Roster],
+        members: Members,
+        rotation: &Rotation,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Roster, RosterError> {
+        let mut granted = KeyUses::default();
+        earlier.iter().for_each(|roster| granted.merge(KeyUses::granted_by(roster)));
+        let uses = Some(space.uses.as_ref().unwrap_or(&granted));
+        let bytes_max = space.bytes_max.saturating_sub(REVOCATION_BYTES);
+        let mut attempts = vec![Attempt { rotation: Some(rotation), uses, bytes_max }];
+        if can_owe_rotation(&earlier[0].contents, &members, rotation) {
+            let bytes_max = space.bytes_max;
+            attempts.push(Attempt { rotation: None, uses, bytes_max });
+            attempts.push(Attempt { rotation: None, uses: Some(&granted), bytes_max });
+        }
+        for attempt in attempts {
+            match self.try_roster(earlier, members.clone(), attempt, random) {
+                Err(RosterError::TooLarge(_)) => {}
+                result => return result,
+            }
+        }
+        Err(RosterError::TooLarge(space.bytes_max))
+    }
+
+    fn try_roster(
+        &self,
+        earlier: &[&Roster],
+        members: Members,
+        attempt: Attempt<'_>,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Roster, RosterError> {
+        let base = &earlier[0].contents;
+        let contents = self.next_contents(earlier, members, attempt.rotation, random)?;
+        let mut roster = Roster::signed(&self.signing, contents);
+        let grantees = self.add_boxes(&mut roster, random)?;
+        let mut bytes = roster.to_bytes().len();
+        // What adds rights leaves space for new epochs of all senders.
+        let needs_reserve = has_more_rules(&roster.contents.members, &base.members);
+        let mut planned = Vec::new();
+        for (id, epoch) in &roster.contents.epochs {
+            // Messages of an epoch that ends just now are still on their way.
+            let was_current = base.epochs.get(id).is_some_and(|old| old.is_current);
+            let uses = attempt.uses.filter(|_| !epoch.is_current && !was_current);
+            let grants = self.plan_grants(&grantees, &roster.contents, *id, uses);
+            // The number of grants has one byte so far, and at most three.
+            let grant_bytes = bytes_of(&grants) + 2;
+            bytes += grant_bytes;
+            if needs_reserve && epoch.is_current {
+                bytes += grant_bytes + 2 * id.to_bytes().len() + epoch.to_bytes().len() + 1;
+            }
+            if bytes > attempt.bytes_max {
+                return Err(RosterError::TooLarge(attempt.bytes_max));
+            }
+            planned.push((*id, grants));
+        }
+        for (id, grants) in planned {
+            self.add_grants(&mut roster, id, &grants);
+        }
+        Ok(roster)
+    }
+
+    /// * `rotation`: as in [`Attempt`].
+    fn next_contents(
+        &self,
+        earlier: &[&Roster],
+        mut members: Members,
+        rotation: Option<&Rotation>,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Contents, RosterError> {
         if earlier.iter().any(|it| it.master != self.public() || !it.is_authentic()) {
             return Err(RosterError::Forged);
         }
@@ -195,26 +303,30 @@ impl MasterKey {
         for (id, epoch) in earlier.iter().flat_map(|roster| roster.epochs()) {
             epochs.entry(id).or_insert(KeyEpoch { is_current: false, ..epoch.clone() });
         }
-        let kept = self.lasting_epochs(base, &members, rotation);
+        let is_owed = base.edition.owes_rotation() && !self.has(KeyBug::ForgetOwedRotation);
+        let kept = match rotation {
+            None => current_epochs(base),
+            Some(_) if is_owed => BTreeMap::new(),
+            Some(rotation) => self.lasting_epochs(base, &members, rotation),
+        };
         for (sender, member) in &members {
-            let prefixes = member.rules.prefixes(Verb::Publish);
-            if !prefixes.is_empty() {
-                let new = || KeyId::new(version, u64::from_be_bytes(draw(random)));
-                let id = kept.get(sender.as_str()).copied().unwrap_or_else(new);
-                epochs.insert(id, KeyEpoch { sender: sender.clone(), prefixes, is_current: true });
+            let mut prefixes = member.rules.prefixes(Verb::Publish);
+            if prefixes.is_empty() {
+                continue;
             }
+            let kept = kept.get(sender.as_str()).copied();
+            if let Some(id) = kept.filter(|_| rotation.is_none()) {
+                // The sender may have lost a prefix at which this epoch has messages.
+                prefixes.clone_from(&base.epochs[&id].prefixes);
+            }
+            let id = kept.unwrap_or_else(|| KeyId::new(version, u64::from_be_bytes(draw(random))));
+            epochs.insert(id, KeyEpoch { sender: sender.clone(), prefixes, is_current: true });
         }
         let lineage = std::iter::once(draw(random)).chain(base.edition.lineage.iter().copied());
         let lineage = lineage.take(LINEAGE_MAX).collect();
-        let edition = Edition { version, lineage, authors: authors(&members) };
-        let has_rotated = base.epochs.values().filter(|it| it.is_current).count() > kept.len();
-        let roster = self.with_keys(Contents { edition, members, epochs }, random)?;
-        // What only adds leaves space for a revocation.
-        let bytes_max = if has_rotated { ROSTER_BYTES_MAX } else { ROSTER_BYTES_MAX / 2 };
-        match roster.to_bytes().len() <= bytes_max {
-            true => Ok(roster),
-            false => Err(RosterError::TooLarge(bytes_max)),
-        }
+        let mut authors = authors(&members);
+        authors.extend(rotation.is_none().then_some(ROTATION_OWED));
+        Ok(Contents { edition: Edition { version, lineage, authors }, members, epochs })
     }
 
     /// The current epochs of `old` of which no principal loses a key, by sender.
@@ -254,24 +366,22 @@ impl MasterKey {
         lasting.map(|(id, epoch)| (epoch.sender.as_str(), *id)).collect()
     }
 
-    /// Signs `contents`, and adds key boxes and grants.
-    fn with_keys(
+    /// Adds the key boxes, and returns the grantees whose keys they hold.
+    fn add_boxes(
         &self,
-        contents: Contents,
+        roster: &mut Roster,
         random: &mut dyn FnMut(&mut [u8]),
-    ) -> Result<Roster, RosterError> {
-        let mut roster = Roster::signed(&self.signing, contents);
-        let (digest, mut grantees) = (digest_of(&roster.contents.edition), Grantees::new());
+    ) -> Result<Grantees, RosterError> {
+        let digest = digest_of(&roster.contents.edition);
+        let mut grantees = Grantees::default();
         let routing = expand(b"swarmmq/routing/v1", &self.secret, &[]);
         for (name, member) in &roster.contents.members {
             let mut boxed = BoxedKeys::default();
-            let read = member.rules.prefixes(Verb::Consume).into_iter().map(Grantee::Readers);
-            for grantee in std::iter::once(Grantee::Sender(name.clone())).chain(read) {
-                let prefix = grantee.prefix().cloned();
-                let next = u16::try_from(grantees.len()).expect("members and rules are limited");
-                let new = || (next, Secret::filled(|out| random(out)));
-                let (number, key) = grantees.entry(grantee).or_insert_with(new);
-                boxed.grantees.push((*number, prefix, key.clone()));
+            let own = grantees.sender(name, random);
+            boxed.grantees.push((own.number, None, own.key.clone()));
+            for prefix in member.rules.prefixes(Verb::Consume) {
+                let readers = grantees.readers(&prefix, random);
+                boxed.grantees.push((readers.number, Some(prefix), readers.key.clone()));
             }
             // An administrator names the messages of others by their deduplication keys.
             let named = [Verb::Publish, Verb::Admin].map(|verb| member.rules.prefixes(verb));
@@ -287,52 +397,63 @@ impl MasterKey {
                 roster.boxes.insert(holder, KeyBox { grantees, sealed, signature });
             }
         }
-        self.grant(&mut roster, &grantees);
-        Ok(roster)
+        Ok(grantees)
     }
 
-    fn grant(&self, roster: &mut Roster, grantees: &Grantees) {
-        let Contents { members, epochs, .. } = &roster.contents;
-        let ciphers =
-            grantees.iter().map(|(who, (number, key))| (who, *number, SessionKey::of(key)));
-        let ciphers = Vec::from_iter(ciphers);
-        for (id, KeyEpoch { sender, prefixes, is_current }) in epochs {
-            let info = [&id.0.to_be_bytes()[..], sender.as_bytes()];
-            let secret = expand(b"swarmmq/epoch/v1", &self.secret, &info);
-            let statement = Statement { id: *id, sender, is_current: *is_current };
-            let is_own = |name: &str| {
-                name == sender
-                    && (id.version() >= members[name].since
-                        || self.has(KeyBug::InheritEpochsByName))
-            };
-            let grants = roster.grants.entry(*id).or_default();
-            for (who, number, cipher) in &ciphers {
-                let granted = prefixes.iter().filter_map(|own| match who {
-                    Grantee::Sender(name) => is_own(name).then_some(own),
-                    Grantee::Readers(of) => of.intersection(own),
-                });
-                let seal = |at| statement.seal((*number, cipher), (at, &below(&secret, at)));
-                grants.extend(granted.map(seal));
-            }
+    /// The grants of epoch `id`: only those for its `uses`, if that takes fewer bytes.
+    fn plan_grants<'a>(
+        &self,
+        grantees: &'a Grantees,
+        contents: &Contents,
+        id: KeyId,
+        uses: Option<&KeyUses>,
+    ) -> Vec<Planned<'a>> {
+        let KeyEpoch { sender, prefixes, .. } = &contents.epochs[&id];
+        let is_own =
+            |member: &Member| id.version() >= member.since || self.has(KeyBug::InheritEpochsByName);
+        let sender = contents.members.get(sender).is_some_and(is_own).then_some(sender.as_str());
+        let Some(uses) = uses else { return grantees.plan(sender, prefixes) };
+        let needed = grantees.plan(sender, &uses.within(id, prefixes));
+        if needed.is_empty() {
+            return needed;
         }
+        std::cmp::min_by_key(grantees.plan(sender, prefixes), needed, |grants| bytes_of(grants))
+    }
+
+    fn add_grants(&self, roster: &mut Roster, id: KeyId, planned: &[Planned<'_>]) {
+        let KeyEpoch { sender, is_current, .. } = &roster.contents.epochs[&id];
+        let info = [&id.0.to_be_bytes()[..], sender.as_bytes()];
+        let secret = expand(b"swarmmq/epoch/v1", &self.secret, &info);
+        let statement = Statement { id, sender, is_current: *is_current };
+        let seal = |Planned { grantee, prefix }: &Planned<'_>| {
+            statement.seal((grantee.number, &grantee.cipher), (prefix, &below(&secret, prefix)))
+        };
+        let grants = planned.iter().map(seal).collect();
+        roster.grants.insert(id, grants);
     }
 }
 
-/// Those who share the key of their grants.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Grantee {
-    Sender(String),
-    Readers(Pattern),
+/// The current epochs by sender.
+fn current_epochs(contents: &Contents) -> BTreeMap<&str, KeyId> {
+    let current = contents.epochs.iter().filter(|(_, epoch)| epoch.is_current);
+    current.map(|(id, epoch)| (epoch.sender.as_str(), *id)).collect()
 }
 
-impl Grantee {
-    fn prefix(&self) -> Option<&Pattern> {
-        if let Self::Readers(prefix) = self { Some(prefix) } else { None }
-    }
+/// Whether `these` have a principal or a rule that `others` lack.
+fn has_more_rules(these: &Members, others: &Members) -> bool {
+    these.iter().any(|(name, member)| {
+        others.get(name).is_none_or(|other| !member.rules.0.is_subset(&other.rules.0))
+    })
 }
 
-/// With number and key.
-type Grantees = BTreeMap<Grantee, (u16, Secret)>;
+/// Whether the change from `old` to `members` is better made without new epochs than not at all.
+fn can_owe_rotation(old: &Contents, members: &Members, rotation: &Rotation) -> bool {
+    let keys = BTreeSet::from_iter(members.values().flat_map(Member::keys));
+    let loses_key = old.members.values().flat_map(Member::keys).any(|key| !keys.contains(&key));
+    let takes_away = loses_key || has_more_rules(&old.members, members);
+    let changes_nothing = old.edition.owes_rotation() && *rotation == Rotation::None;
+    !has_more_rules(members, &old.members) && (takes_away || changes_nothing)
+}
 
 /// The key at `prefix`, from that of all addresses.
 fn below(secret: &Secret, prefix: &Pattern) -> Secret {

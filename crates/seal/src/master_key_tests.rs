@@ -186,6 +186,88 @@ fn a_revocation_among_all_principals_at_shared_addresses_takes_few_bytes() {
     assert!(bytes.0 < 256 << 10 && bytes.1 < 48 << 10, "{bytes:?}");
 }
 
+impl Cluster {
+    /// Changes the members within `bytes_max`, while the cluster stores the `stored` messages.
+    fn change_within(
+        &mut self,
+        bytes_max: usize,
+        stored: Option<&[Batch]>,
+        edit: impl FnOnce(&mut Members),
+    ) -> Result<(), RosterError> {
+        let mut uses = KeyUses::default();
+        for batch in stored.into_iter().flatten() {
+            uses.add(batch.head().key_id, Pattern::Under(batch.lane().address.clone()));
+        }
+        let space = Space { bytes_max, uses: stored.map(|_| uses) };
+        let mut members = self.roster.contents.members.clone();
+        edit(&mut members);
+        let master = &self.keys.master;
+        self.roster = master.next_roster_within(
+            &space,
+            &[&self.roster],
+            members,
+            &Rotation::None,
+            &mut fill,
+        )?;
+        assert!(self.roster.to_bytes().len() <= bytes_max);
+        Ok(())
+    }
+
+    fn owes_rotation(&self) -> bool {
+        self.roster.contents.edition.owes_rotation()
+    }
+}
+
+/// Principals that may publish everywhere, and read twelve addresses each.
+fn services(count: usize) -> Cluster {
+    let rules = |service| {
+        let read = (0..12).map(|queue| format!(" consume:s{service}.q{queue}"));
+        (format!("s{service}"), read.fold("publish:*".to_owned(), |all, rule| all + &rule))
+    };
+    let all = Vec::from_iter((0..count).map(rules));
+    Cluster::with(&Vec::from_iter(all.iter().map(|(name, rules)| (&**name, &**rules))))
+}
+
+#[test]
+fn revocations_in_a_row_keep_only_the_old_grants_that_stored_messages_need() {
+    let mut cluster = services(8);
+    let bytes_max = 2 * cluster.roster.to_bytes().len() + REVOCATION_BYTES;
+    let mut stored = Vec::new();
+    for service in 2..8 {
+        stored.push(seal(&cluster.keys("s0"), "s1.q3").unwrap());
+        let name = format!("s{service}");
+        cluster.change_within(bytes_max, Some(&stored), |all| _ = all.remove(&name)).unwrap();
+        assert!(!cluster.owes_rotation());
+    }
+
+    assert!(stored.iter().all(|batch| sender(&cluster.keys("s1"), batch).is_some()));
+    let first = stored[0].head().key_id;
+    assert!(!cluster.roster.has_grants(first, "s1.q4"));
+    cluster.change(|_| ());
+    assert!(cluster.roster.has_grants(first, "s1.q4"), "with space the grants return");
+}
+
+#[test]
+fn a_roster_without_any_space_takes_rights_away_and_owes_the_rotation() {
+    let mut cluster = services(4);
+    cluster.change(|all| all.extend([member("till", "publish:a publish:s1")]));
+    let bytes_max = cluster.roster.to_bytes().len() + 1024;
+    let stored = seal(&cluster.keys("till"), "s1.q0").unwrap();
+    let removed = cluster.keys("s2");
+
+    cluster.change_within(bytes_max, None, |all| _ = all.remove("s2")).unwrap();
+    cluster
+        .change_within(bytes_max, None, |all| all.extend([member("till", "publish:a")]))
+        .unwrap();
+    let addition = cluster.change_within(bytes_max, None, |all| all.extend([member("x", "use:x")]));
+
+    assert_eq!(addition, Err(RosterError::TooLarge(bytes_max)));
+    assert!(cluster.owes_rotation() && sender(&cluster.keys("s1"), &stored).is_some());
+    assert_eq!(cluster.change(|_| ()), ["root", "s0", "s1", "s3", "till"]);
+    assert!(!cluster.owes_rotation());
+    assert_eq!(sender(&removed, &seal(&cluster.keys("s0"), "s2.q0").unwrap()), None);
+}
+
 #[test]
 fn a_master_key_survives_a_round_trip_and_is_never_printed() {
     let master = ClusterKeys::sample(0xa0).master;

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use swarmmq_admin::{
-    access::{Rule, Rules, Verb},
+    access::{Pattern, Rule, Rules, Verb},
+    key_uses::KeyUses,
     roster::{Extract, Member, Members, Roster, sign_metadata},
 };
 use swarmmq_catalog::{Catalog, Stamp, access::AccessEvent, event::CatalogEvent};
@@ -23,7 +24,9 @@ use swarmmq_protocol::{
 };
 use swarmmq_queues::outcome::Outcome;
 pub use swarmmq_seal::KeyBug;
-use swarmmq_seal::{ClusterKeys, Draft, Keys, Loot, MasterKey, Opener, Rotation, Sealer};
+use swarmmq_seal::{
+    ClusterKeys, Draft, Keys, Loot, MasterKey, Opener, RosterError, Rotation, Sealer, Space,
+};
 
 use crate::rng::{Rng, Stream};
 
@@ -59,6 +62,8 @@ struct Sent {
     /// Version of the roster that its sender had confirmed.
     version: u64,
     body: [u8; 8],
+    /// Whether an honest node would have accepted it, and would still have it.
+    is_stored: bool,
 }
 
 struct World {
@@ -173,10 +178,39 @@ impl World {
             (Some(_), 5) => rotation = Rotation::Of(name.into()),
             (Some(_), _) => _ = members.remove(name),
         }
-        let (earlier, random) =
-            ([self.rosters.last().expect("one")], &mut |out: &mut [u8]| self.rng.fill(out));
-        let next = self.master.next_roster(&earlier, members, &rotation, random);
-        self.commit(next.expect("the members are valid"));
+        let space = self.rng.chance(400).then(|| self.little_space());
+        let earlier = [self.rosters.last().expect("there is a first one")];
+        let is_removal = members.len() < earlier[0].contents.members.len();
+        let random = &mut |out: &mut [u8]| self.rng.fill(out);
+        let next = match &space {
+            Some(space) => {
+                self.master.next_roster_within(space, &earlier, members, &rotation, random)
+            }
+            None => self.master.next_roster(&earlier, members, &rotation, random),
+        };
+        match next {
+            Err(RosterError::TooLarge(_)) => {
+                self.check(!is_removal, || format!("there was no space to remove {name}"));
+            }
+            next => self.commit(next.expect("the members are valid")),
+        }
+        self.reach(self.latest().contents.edition.owes_rotation(), "a rotation was owed");
+    }
+
+    /// A cluster that has consumed some messages, and takes a roster that is hardly larger.
+    fn little_space(&mut self) -> Space {
+        let mut uses = KeyUses::default();
+        for sent in &mut self.sent {
+            sent.is_stored &= self.rng.chance(800);
+            if sent.is_stored {
+                uses.add(
+                    sent.batch.head().key_id,
+                    Pattern::Under(sent.batch.lane().address.clone()),
+                );
+            }
+        }
+        let bytes_max = self.latest().to_bytes().len() + self.rng.between(512, 8192) as usize;
+        Space { bytes_max, uses: self.rng.chance(800).then_some(uses) }
     }
 
     /// The part of any roster that has one for this client: most often that of the latest.
@@ -271,7 +305,8 @@ impl World {
         }) else {
             return;
         };
-        self.sent.push(Sent { batch, sender: name, version: keys.version(), body });
+        let is_stored = self.latest().has_grants(batch.head().key_id, address.as_str());
+        self.sent.push(Sent { batch, sender: name, version: keys.version(), body, is_stored });
     }
 
     /// Delivers any message, perhaps with a changed bit, as one of any address.
@@ -321,7 +356,7 @@ impl World {
         member.keys().any(|key| key == self.clients[client].key().public()).then_some(member)
     }
 
-    /// With an honest node, a consumer opens all that was ever sent to its addresses.
+    /// With an honest node, a consumer opens all that is stored at its addresses.
     fn check_backlog(&mut self, client: usize) {
         let Some(rules) = self.member(self.latest(), client).map(|it| it.rules.clone()) else {
             return;
@@ -331,15 +366,18 @@ impl World {
         let readable = self
             .sent
             .iter()
+            .filter(|it| it.is_stored)
             .filter(|it| rules.allows(Verb::Consume, Some(it.batch.lane().address.as_str())));
         let unopened = readable.filter(|it| opener.open(&it.batch).is_err()).count();
         self.check(unopened == 0, || format!("a consumer cannot open {unopened} messages"));
     }
 
     /// Whether a client, in roster `version` or a later one, could consume `address`, or was the
-    /// `sender` of that roster.
+    /// `sender` of that roster. A roster that owes a rotation has the keys of the one before.
     fn is_entitled(&self, client: usize, version: u64, sender: &str, address: &str) -> bool {
-        let later = &self.rosters[version as usize - 1..];
+        let is_rotated = |roster: &Roster| !roster.contents.edition.owes_rotation();
+        let first = self.rosters[..version as usize].iter().rposition(is_rotated);
+        let later = &self.rosters[first.expect("the first one owes nothing")..];
         let since = later[0].contents.members.get(sender).map(|it| it.since);
         later.iter().filter_map(|roster| self.member(roster, client)).any(|member| {
             let is_sender = self.clients[client].name == sender && Some(member.since) == since;
@@ -401,14 +439,17 @@ mod tests {
             assert_eq!(report.violations, [""; 0], "seed {seed}");
             reached.extend(report.reached);
         }
-        assert_eq!(reached.len(), 6, "{reached:?}");
+        assert_eq!(reached.len(), 7, "{reached:?}");
     }
 
     #[test]
     fn random_seeds_find_each_planted_bug_of_keys() {
-        for bug in
-            [KeyBug::KeepEpochsOfLostRule, KeyBug::KeepEpochsOfLostKey, KeyBug::InheritEpochsByName]
-        {
+        for bug in [
+            KeyBug::KeepEpochsOfLostRule,
+            KeyBug::KeepEpochsOfLostKey,
+            KeyBug::InheritEpochsByName,
+            KeyBug::ForgetOwedRotation,
+        ] {
             assert!((1..=100).any(|seed| !run(seed, Some(bug)).violations.is_empty()), "{bug:?}");
         }
     }

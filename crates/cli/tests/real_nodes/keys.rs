@@ -14,11 +14,19 @@ use bytes::BytesMut;
 use rustix::process::Signal;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
+use swarmmq_admin::{
+    access::{AccessRequest, Rules},
+    roster::{Member, Members, ROSTER_BYTES_MAX},
+};
 use swarmmq_client::{Address, AdminRequest, Metadata, Options, SwarmMq};
 use swarmmq_protocol::{
+    codec::Field,
     frame::FrameReader,
     handshake::{ChannelBinding, ClientHandshake, Purpose},
+    key_pair::PrivateKey,
+    principal::PrincipalName,
 };
+use swarmmq_seal::Rotation;
 
 use crate::{
     attacker::keyring,
@@ -180,6 +188,77 @@ fn old_keys_go_when_no_stored_message_needs_them_and_backups_carry_theirs() {
     json(&dev, "restore --from backups --address shop --as copy");
     let copy = json(&dev, "recv copy --peek");
     assert_eq!([&copy["body"], &copy["sender"]], ["kept", "root"]);
+}
+
+/// Adds the principals `s0`, `s1` and so on in one roster, each with the rules for its number.
+fn add_services(dev: &Dev, count: usize, rules_of: impl Fn(usize) -> Vec<String>) {
+    let root =
+        swarmmq_client::ClientKeyring::load(&dev.directory().join("client.keyring")).unwrap();
+    let mut services = Members::new();
+    for number in 0..count {
+        let (name, mut rules) = (format!("s{number}"), Rules::default());
+        rules_of(number).iter().for_each(|rule| rules.add(rule).unwrap());
+        let key = PrivateKey::new(swarmmq_protocol::mac::sha256(&[name.as_bytes()]));
+        let keyring = root.for_principal(Some(&PrincipalName::parse(&name).unwrap()), key.clone());
+        swarmmq_operate::keyrings::write(&dev.path(&name), keyring.to_text().as_bytes()).unwrap();
+        services.insert(name, Member::new(key.public(), rules));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = SwarmMq::connect(Options::new(vec![dev.node("client")], root)).await.unwrap();
+        let old = swarmmq_operate::roster::state(&client).await.unwrap().roster;
+        services.extend(old.contents.members.clone());
+        let master = fs::read_to_string(dev.directory().join("master.key")).unwrap();
+        let master = swarmmq_seal::MasterKey::parse(&master).unwrap();
+        let space = swarmmq_seal::Space { bytes_max: ROSTER_BYTES_MAX, uses: None };
+        let random = &mut swarmmq_operate::random::random;
+        let new = master.next_roster_within(&space, &[&old], services, &Rotation::None, random);
+        let roster = new.unwrap().to_bytes();
+        let request = AccessRequest::SetRoster { roster, overlap: Duration::ZERO, quotas: vec![] };
+        client.admin(AdminRequest::Access(request)).await.unwrap();
+    });
+}
+
+/// Revokes `count` principals from `s2` on, while each epoch of `s0` and of root keeps a message.
+fn revoke_in_a_row(dev: &Dev, count: usize) {
+    let address = "service-1.queue-0";
+    json(dev, &format!("address create {address}"));
+    for number in 2..2 + count {
+        json(dev, &format!("send {address} kept --keyring s0"));
+        json(dev, &format!("send {address} kept"));
+        let line = match number % 3 {
+            0 => format!("access remove s{number} --yes"),
+            1 => format!("access deny s{number} consume:service-{number}.queue-0"),
+            _ => format!("access rotate s{number} --overlap 0 --out new-{number}"),
+        };
+        let (began, result) = (Instant::now(), json(dev, &line));
+        crate::cluster::figures(format_args!("{line}: {:.0?}", began.elapsed()));
+        assert_eq!(result["rotation_owed"], false, "{line}");
+        assert!(result["rotated"].as_array().unwrap().contains(&json!("root")), "{result}");
+    }
+    let peeked = run(dev, &format!("recv {address} --peek -n {} --keyring s1", 2 * count));
+    assert_eq!(column(&peeked, "body"), vec!["kept"; 2 * count]);
+}
+
+fn queues(verb: &str, service: usize, count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(move |queue| format!("{verb}:service-{service}.queue-{queue}"))
+}
+
+#[test]
+fn revocations_work_in_a_roster_that_is_full_of_keys() {
+    let dev = Dev::up();
+    add_services(&dev, 42, |it| queues("consume", it, 12).chain(["publish:*".into()]).collect());
+    revoke_in_a_row(&dev, 3);
+}
+
+#[test]
+#[ignore = "long"]
+fn the_most_principals_with_the_most_rules_fit_and_twenty_are_revoked_in_a_row() {
+    let dev = Dev::up_with(3, &[]);
+    add_services(&dev, 256, |it| {
+        queues("consume", it, 16).chain(queues("publish", (it + 1) % 256, 16)).collect()
+    });
+    revoke_in_a_row(&dev, 20);
 }
 
 #[test]

@@ -127,7 +127,8 @@ impl Clients {
         if epoch.sender != sender || !is_covered {
             return Err(Code::NotAllowed);
         }
-        let is_over = || !roster.grants.contains_key(key_id) || cx.has_ended(*key_id, 1);
+        let is_over =
+            || cx.has_ended(*key_id, 1) || !roster.has_grants(*key_id, lane.address.keyed_as());
         if !epoch.is_current && is_over() { Err(Code::KeyEnded) } else { Ok(()) }
     }
 }

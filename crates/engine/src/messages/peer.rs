@@ -305,6 +305,8 @@ variants! {
         Scrub(Option<u64>) = 6,
         /// The response to [`PeerMessage::ClockWanted`]. An empty one to the survey follows it.
         Clock { sent_at: Instant } = 7,
+        /// The shards that it leads, and the key epochs of their messages. From data format 4 on.
+        KeyUses = 150,
     }
 }
 

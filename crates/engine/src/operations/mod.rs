@@ -144,6 +144,9 @@ impl Operations {
                 AdminRequest::Access(AccessRequest::Confirmations { version }) => {
                     return self.survey_confirmations(cx, client, *version);
                 }
+                AdminRequest::Access(AccessRequest::KeyUses) => {
+                    return self.survey_key_uses(cx, client);
+                }
                 AdminRequest::RouteExplain { from, to } => {
                     return self.explain_route(cx, client, *from, *to);
                 }

@@ -481,7 +481,10 @@ fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, Stri
             AccessEvent::JoinTokenIssued { hash, ticket: Ticket { node, expires_at } }
         }
         AccessRequest::RevokeJoinTokens => AccessEvent::JoinTokensRevoked,
-        AccessRequest::GetRoster | AccessRequest::Confirmations { .. } | AccessRequest::List => {
+        AccessRequest::GetRoster
+        | AccessRequest::Confirmations { .. }
+        | AccessRequest::KeyUses
+        | AccessRequest::List => {
             return Ok(Goal::Inspect(AdminRequest::Access(request)));
         }
     };

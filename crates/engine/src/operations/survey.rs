@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use swarmmq_admin::{
+    format::FOURTH,
     frame::AdminReply,
     group::{ConsumerInfo, GroupConsumers},
     request::AdminRequest,
@@ -71,6 +72,7 @@ pub(crate) struct Survey {
     consumers: BTreeMap<NodeId, Vec<ConsumerInfo>>,
     confirmations: BTreeMap<NodeId, Confirmations>,
     unused_keys: BTreeMap<NodeId, BTreeSet<KeyId>>,
+    key_uses: keys::ShardUses,
     scrubbers: BTreeMap<NodeId, ScrubState>,
     /// With its verb and object for the audit log.
     departure: Option<(Departure, Change)>,
@@ -91,6 +93,7 @@ impl Survey {
             consumers: BTreeMap::new(),
             confirmations: BTreeMap::new(),
             unused_keys: BTreeMap::new(),
+            key_uses: keys::ShardUses::default(),
             scrubbers: BTreeMap::new(),
             departure: None,
             request: None,
@@ -116,6 +119,7 @@ impl Survey {
             Wanted::UnusedKeys => {
                 self.unused_keys.insert(from, Field::from_bytes(response)?);
             }
+            Wanted::KeyUses => self.key_uses.merge(Field::from_bytes(response)?),
             Wanted::Scrub(_) => {
                 self.scrubbers.insert(from, Field::from_bytes(response)?);
             }
@@ -196,6 +200,15 @@ impl Operations {
     pub(super) fn survey_confirmations(&mut self, cx: &mut Context, client: Client, version: u64) {
         let nodes = nodes(cx);
         self.survey(cx, Some(client), Wanted::Confirmations(version), nodes);
+    }
+
+    pub(super) fn survey_key_uses(&mut self, cx: &mut Context, client: Client) {
+        if cx.shards.catalog().members.format < FOURTH {
+            let why = "this needs data format 4\nnext: `swarmmq upgrade finalize`";
+            return cx.actions.fail(&client, Code::Version, why);
+        }
+        let nodes = nodes(cx);
+        self.survey(cx, Some(client), Wanted::KeyUses, nodes);
     }
 
     pub(super) fn survey_scrubbers(&mut self, cx: &mut Context, client: Client, pass: Option<u64>) {
@@ -382,6 +395,7 @@ impl Operations {
                 }
                 AdminResponse::Confirmations(all)
             }
+            Wanted::KeyUses => AdminResponse::KeyUses(survey.key_uses.of_cluster(cx)),
             Wanted::Scrub(_) => AdminResponse::Scrub(survey.scrubbers),
             Wanted::Explanation(_) => AdminResponse::RouteExplanation(survey.explanation),
             Wanted::Consumers(..) => {

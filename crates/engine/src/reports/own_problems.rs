@@ -38,7 +38,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
         problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));
-        problems.extend(crate::views::keys::problem(this.context));
+        problems.extend(crate::views::keys::problems(this.context));
         problems.extend(crate::views::backup::lag_problem(this.context));
     }
     problems.extend(this.context.wanted_stop.as_ref().and_then(|it| it.problem(this.context.me())));

@@ -112,6 +112,7 @@ pub(crate) fn survey(this: &NodeView<'_>, wanted: &Wanted) -> Bytes {
         }
         Wanted::Clock { .. } => Bytes::new(),
         Wanted::UnusedKeys => crate::views::keys::unused(cx).to_bytes(),
+        Wanted::KeyUses => crate::views::keys::uses(cx).to_bytes(),
         Wanted::Scrub(number) => {
             let state = this.storage.scrubber.state(cx.now.monotonic, *number);
             let has_damage = state.has_damage || cx.shards.iter().any(|it| it.store.is_repairing());

@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 
 use swarmmq_admin::{
+    access::Pattern,
+    format::FOURTH,
+    key_uses::KeyUses,
     roster::RosterState,
     status::{Problem, ProblemKind},
 };
-use swarmmq_protocol::id::KeyId;
+use swarmmq_codec::record;
+use swarmmq_protocol::id::{KeyId, ShardId};
 
 use crate::context::Context;
 
@@ -38,8 +42,60 @@ pub(crate) fn unused(cx: &Context) -> BTreeSet<KeyId> {
     unused
 }
 
-/// The warning after a restore.
-pub(crate) fn problem(cx: &Context) -> Option<Problem> {
+record! {
+    /// Where some shards store messages of each key epoch.
+    #[derive(Debug, Default)]
+    pub(crate) struct ShardUses {
+        shards: BTreeSet<ShardId>,
+        uses: KeyUses,
+    }
+}
+
+impl ShardUses {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.shards.extend(other.shards);
+        self.uses.merge(other.uses);
+    }
+
+    /// `None`: a shard is missing.
+    pub(crate) fn of_cluster(self, cx: &Context) -> Option<KeyUses> {
+        let mut all = (0..cx.shards.catalog().shard_count).map(ShardId);
+        all.all(|shard| self.shards.contains(&shard)).then(|| self.uses.bounded())
+    }
+}
+
+/// The uses in the shards that this node leads.
+pub(crate) fn uses(cx: &Context) -> ShardUses {
+    let mut shards = BTreeSet::new();
+    let mut uses = KeyUses::default();
+    for shard in cx.shards.iter().filter(|shard| shard.is_serving() && !shard.is_clusters()) {
+        shards.insert(shard.id());
+        for (address, used) in shard.data().used_keys() {
+            let prefix = Pattern::parse(address.keyed_as()).unwrap_or(Pattern::All);
+            used.into_iter().for_each(|id| uses.add(id, prefix.clone()));
+        }
+    }
+    ShardUses { shards, uses: uses.bounded() }
+}
+
+/// The warnings about the roster.
+pub(crate) fn problems(cx: &Context) -> impl Iterator<Item = Problem> {
+    restored(cx).into_iter().chain(owed_rotation(cx))
+}
+
+fn owed_rotation(cx: &Context) -> Option<Problem> {
+    // Release 0.2.0 cannot read a status with the other kind.
+    let is_first_format = cx.shards.catalog().members.format < FOURTH;
+    cx.roster().contents.edition.owes_rotation().then(|| Problem {
+        kind: if is_first_format { ProblemKind::TableFilling } else { ProblemKind::KeysExposed },
+        node: None,
+        what: "rights were taken away while the roster had no space for new keys".to_owned(),
+        meaning: "nodes enforce that, but with a disk or a backup the revoked keys still open new messages".to_owned(),
+        action: "`swarmmq access rotate`; if it has no space, let consumers take the messages of the ended key epochs first".to_owned(),
+    })
+}
+
+fn restored(cx: &Context) -> Option<Problem> {
     cx.shards.catalog().access.is_restored.then(|| Problem {
         kind: ProblemKind::Restored,
         node: None,

@@ -17,15 +17,23 @@ use crate::{
 impl State {
     /// Removes from `unused` the key epochs that stored messages may have. Cost: O(batches).
     pub fn remove_used_keys(&self, unused: &mut BTreeSet<KeyId>) {
-        let indexes = self.queues.values().flat_map(|queue| [&queue.messages, &queue.delayed]);
-        for chunk in indexes.flat_map(|index| index.chunks()) {
-            match chunk {
-                Chunk::Open(all) => {
-                    all.iter().for_each(|(_, it)| _ = unused.remove(&it.head.key_id))
-                }
-                Chunk::Packed(packed) => packed.key_ids().for_each(|id| _ = unused.remove(&id)),
-            }
+        for id in self.used_keys().flat_map(|(_, used)| used) {
+            unused.remove(&id);
         }
+    }
+
+    /// The key epochs that the stored messages of each address may have. Cost: O(batches).
+    pub fn used_keys(&self) -> impl Iterator<Item = (&Address, BTreeSet<KeyId>)> {
+        self.queues.values().map(|queue| {
+            let mut used = BTreeSet::new();
+            for chunk in queue.messages.chunks().chain(queue.delayed.chunks()) {
+                match chunk {
+                    Chunk::Open(all) => used.extend(all.iter().map(|(_, it)| it.head.key_id)),
+                    Chunk::Packed(packed) => used.extend(packed.key_ids()),
+                }
+            }
+            (&queue.address, used)
+        })
     }
 
     /// Number of messages without payload on this replica.

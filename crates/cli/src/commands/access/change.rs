@@ -245,12 +245,19 @@ impl Edit {
         self.keyring().iter().try_for_each(|it| keyrings::write(&it.out, it.text.as_bytes()))?;
         let change = operator.change(client, &self.terms(), |members| self.apply(members)).await;
         let change = change.map_err(|failure| self.abandon(failure))?;
+        let owes_rotation = change.new.contents.edition.owes_rotation();
+        if owes_rotation {
+            note(
+                "warning: the roster has no space for new keys, so with a disk or a backup the revoked ones still open new messages\n  next: `swarmmq access rotate`, once consumers have taken the messages of the ended key epochs",
+            );
+        }
         let mut result = json!({
             "principal": self.name(),
             "changed": true,
             "roster": change.new.version(),
             "keyring": self.keyring().map(|it| &it.out),
             "rotated": change.rotated(),
+            "rotation_owed": owes_rotation,
         });
         let mut lines = self.summary(&change);
         if !change.rotated().is_empty() {
