@@ -343,13 +343,25 @@ variants! {
         RevokeJoinTokens = 25,
         /// Asks the leaders of all shards where messages of each key epoch are stored.
         KeyUses = 150,
+        /// Returns until when each previous key is accepted.
+        Overlaps = 151,
+        /// Stores an encoded [`Roster`](crate::roster::Roster) that follows the last stored one. It
+        /// takes effect when the overlaps of the previous keys that it lacks have ended.
+        ScheduleRoster(Bytes) = 152,
     }
 }
 
 impl AccessRequest {
     /// Whether it changes nothing.
     pub fn only_reads(&self) -> bool {
-        matches!(self, Self::GetRoster | Self::Confirmations { .. } | Self::List | Self::KeyUses)
+        matches!(
+            self,
+            Self::GetRoster
+                | Self::Confirmations { .. }
+                | Self::List
+                | Self::KeyUses
+                | Self::Overlaps
+        )
     }
 }
 

@@ -80,6 +80,8 @@ variants! {
         Confirmations(Confirmations) = 21,
         /// Response to `KeyUses`. `None`: the leader of a shard has not responded.
         KeyUses(Option<crate::key_uses::KeyUses>) = 150,
+        /// Response to `Overlaps`, by principal.
+        Overlaps(BTreeMap<String, swarmmq_protocol::time::WallTime>) = 151,
         /// Response to `List` of principals.
         Principals(Vec<PrincipalInfo>) = 24,
         /// Response to `RecoveryPlan`: every shard that has lost its majority for good, the cluster

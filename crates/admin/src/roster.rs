@@ -22,6 +22,8 @@ use crate::access::{Pattern, Rules, Verb};
 pub const ROSTER_BYTES_MAX: usize = FRAME_BYTES_MAX - (64 << 10);
 /// Bytes of the largest roster that nodes of release 0.2.0 accept.
 pub const FIRST_ROSTER_BYTES_MAX: usize = 3 << 20;
+/// Rosters that can wait for the end of an overlap.
+pub const SCHEDULED_MAX: usize = 8;
 /// Versions that an [`Edition`] names: its own, and those before.
 pub const LINEAGE_MAX: usize = 256;
 /// What a signature adds to metadata.
@@ -50,6 +52,17 @@ record! {
 pub fn author(key: &PublicKey, prefix: &str) -> [u8; 16] {
     let hash = sha256(&[b"swarmmq/author/v1", &key.to_bytes(), prefix.as_bytes()]);
     *hash.first_chunk().expect("16 of 32 bytes")
+}
+
+/// The [`author`] of each key and rule `admin` of these members.
+pub fn authors(members: &Members) -> BTreeSet<[u8; 16]> {
+    let mut all = BTreeSet::new();
+    for member in members.values() {
+        for prefix in member.rules.prefixes(Verb::Admin) {
+            all.extend(member.keys().map(|key| author(&key, prefix.as_str())));
+        }
+    }
+    all
 }
 
 /// `content` with the public key and the signature of its writer. Empty content stays empty.

@@ -12,7 +12,7 @@ use std::{
 
 use swarmmq_admin::{
     access::{Quota, Quotas, Rules},
-    roster::Roster,
+    roster::{Roster, SCHEDULED_MAX},
 };
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
@@ -132,6 +132,9 @@ variants! {
             /// What the node reported about itself.
             member: Member,
         } = 9,
+        /// A roster waits for the end of an overlap, if it follows the last one that does, or the
+        /// one in force.
+        RosterScheduled(Box<Roster>) = 150,
     }
     // A principal cannot create anything on behalf of another.
     check |event| match event {
@@ -162,6 +165,9 @@ record! {
         pub principals: BTreeMap<PrincipalName, Principal>,
         /// Until when the previous key of a member is accepted.
         pub overlaps: BTreeMap<String, WallTime>,
+        /// The rosters that end those overlaps, in order. Any other roster discards them. An
+        /// extension of the snapshot stores them.
+        pub scheduled: Vec<Roster> = Vec::new(),
         /// When each key epoch has ended that was not dropped yet.
         pub ended_keys: BTreeMap<KeyId, WallTime>,
         /// The cluster was restored, and still has an epoch of the old one. It admits only the
@@ -232,8 +238,41 @@ impl Access {
         let is_old = |id| old.is_some_and(|old| old.epochs.contains_key(&id));
         self.is_restored &= new.epochs().any(|(id, epoch)| epoch.is_current && is_old(id));
         (self.roster, self.overlaps, self.ended_keys) = (Some(new.clone()), overlaps, ended_keys);
+        if self.scheduled.first().is_some_and(|first| first.contents == new.contents) {
+            self.scheduled.remove(0);
+        } else {
+            self.scheduled.clear();
+        }
         self.reindex();
         Ok(())
+    }
+
+    fn schedule(&mut self, new: &Roster) -> Result<(), Code> {
+        let mut chain = self.roster.iter().chain(&self.scheduled);
+        // A repetition after a lost response.
+        if chain.clone().any(|known| known.contents == new.contents) {
+            return Ok(());
+        }
+        let last = chain.next_back().filter(|last| last.master == new.master && new.is_authentic());
+        let last = &last.ok_or(Code::Forged)?.contents.edition;
+        if new.version() != last.version + 1 || !new.contents.edition.follows(last) {
+            return Err(Code::Exists);
+        }
+        if self.scheduled.len() >= SCHEDULED_MAX {
+            return Err(Code::Limit);
+        }
+        self.scheduled.push(new.clone());
+        Ok(())
+    }
+
+    /// The first scheduled roster, and when the last overlap ends whose key it lacks. A restored
+    /// cluster waits for its operator instead.
+    pub fn next_scheduled(&self) -> Option<(&Roster, WallTime)> {
+        let next = self.scheduled.first().filter(|_| !self.is_restored)?;
+        let members = &next.contents.members;
+        let is_ended = |name| members.get(name).is_none_or(|member| member.previous_key.is_none());
+        let ends = self.overlaps.iter().filter(|(name, _)| is_ended(*name));
+        Some((next, ends.map(|(_, until)| *until).max().unwrap_or(WallTime(0))))
     }
 
     /// Number of addresses, groups and producer names that belong to a principal.
@@ -280,9 +319,14 @@ impl Access {
                 }
                 Outcome::Done
             }
+            AccessEvent::RosterScheduled(roster) => {
+                self.schedule(roster).map_or_else(Outcome::Refused, |()| Outcome::Done)
+            }
             AccessEvent::KeysDropped(ids) => {
                 for id in ids.iter().filter(|id| self.ended_keys.remove(id).is_some()) {
-                    self.roster.iter_mut().for_each(|roster| _ = roster.grants.remove(id));
+                    for roster in self.roster.iter_mut().chain(&mut self.scheduled) {
+                        roster.grants.remove(id);
+                    }
                 }
                 Outcome::Done
             }

@@ -301,3 +301,41 @@ fn events_of_access_and_the_catalogs_after_them_are_the_recorded_ones() {
     });
     swarmmq_codec::assert_recorded!("testdata/access_events.txt", String::from_iter(lines));
 }
+
+/// Roster `version` with the principals `a` and `b`. Those in `overlapping` have a previous key.
+fn roster_with_overlaps(version: u64, overlapping: &[&str]) -> Box<Roster> {
+    let key = |byte| swarmmq_protocol::key_pair::PrivateKey::new([byte; 32]).public();
+    let member = |(name, byte): (&str, u8)| {
+        let mut member = swarmmq_admin::roster::Member::new(key(byte), Rules::default());
+        member.previous_key = overlapping.contains(&name).then(|| key(byte + 1));
+        (name.to_owned(), member)
+    };
+    Box::new(Roster::sample(version, key(1), [("a", 2), ("b", 4)].map(member).into()))
+}
+
+fn set_with_overlap(access: &mut Access, roster: Box<Roster>, millis: u64) {
+    let overlap = Duration::from_millis(millis);
+    let event = AccessEvent::RosterSet { roster, overlap, quotas: BTreeMap::new() };
+    assert_eq!(access.apply(WallTime(1000), &event), Outcome::Done);
+}
+
+#[test]
+fn scheduled_rosters_are_due_when_their_overlaps_end_and_any_other_roster_discards_them() {
+    let mut access = Access::default();
+    set_with_overlap(&mut access, roster_with_overlaps(1, &["a"]), 50);
+    set_with_overlap(&mut access, roster_with_overlaps(2, &["a", "b"]), 70);
+    let mut schedule = |version, overlapping: &[&str]| {
+        let event = AccessEvent::RosterScheduled(roster_with_overlaps(version, overlapping));
+        access.apply(WallTime(1000), &event)
+    };
+    assert_eq!(schedule(4, &[]), Outcome::Refused(Code::Exists));
+    assert_eq!([schedule(3, &["b"]), schedule(3, &["b"]), schedule(4, &[])], [Outcome::Done; 3]);
+    let due = |access: &Access| access.next_scheduled().map(|(next, at)| (next.version(), at.0));
+
+    assert_eq!(due(&access), Some((3, 1050)));
+    set_with_overlap(&mut access, roster_with_overlaps(3, &["b"]), 0);
+    assert_eq!(due(&access), Some((4, 1070)));
+    assert_eq!(due(&Access { is_restored: true, ..access.clone() }), None);
+    set_with_overlap(&mut access, roster_with_overlaps(4, &["b"]), 0);
+    assert_eq!(due(&access), None);
+}

@@ -265,6 +265,7 @@ impl AccessEvent {
             | Self::JoinTokenIssued { .. }
             | Self::JoinTokensRevoked
             | Self::JoinedWith { .. } => format::FIRST,
+            Self::RosterScheduled(_) => format::FOURTH,
         }
     }
 }

@@ -12,6 +12,7 @@ pub mod keyrings;
 pub mod listener;
 pub mod master_key;
 pub mod notes;
+mod overlaps;
 pub mod placement;
 pub mod progress;
 pub mod random;

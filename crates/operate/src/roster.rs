@@ -9,8 +9,8 @@ use swarmmq_admin::{
     access::{AccessRequest, Pattern, QuotaChanges, Verb},
     key_uses::KeyUses,
     roster::{
-        Confirmations, FIRST_ROSTER_BYTES_MAX, Member, Members, ROSTER_BYTES_MAX, Roster,
-        RosterState, sign_metadata,
+        Confirmations, FIRST_ROSTER_BYTES_MAX, Member, Members, ROSTER_BYTES_MAX, ROTATION_OWED,
+        Roster, RosterState, authors, sign_metadata,
     },
 };
 use swarmmq_client::{
@@ -30,6 +30,7 @@ use crate::{
     keyrings::ROSTER_FILE,
     master_key::Operator,
     notes::note,
+    overlaps,
     random::random,
     reasons::unexpected,
 };
@@ -154,6 +155,12 @@ impl Operator {
                 accepted => accepted?,
             };
             self.remember(&change.new);
+            if let Err(failure) = overlaps::schedule_ends(&self.key, client, &change.new).await {
+                note(format!(
+                    "warning: a replaced keyring keeps the keys of new messages after its overlap: {}\n  next: `swarmmq access rotate` when the overlap has ended",
+                    failure.message
+                ));
+            }
             change.report_resumption(client).await?;
             if is_restored {
                 self.name_admitted(client, &change).await?;
@@ -259,7 +266,12 @@ impl Operator {
             let get = |client: SwarmMq, address| async move {
                 client.admin(AdminRequest::MetadataGet { address }).await
             };
-            let prefixes = change.lost(Verb::Admin);
+            let mut prefixes = change.lost(Verb::Admin);
+            // A scheduled roster has kept the authors of keys that are no members any more.
+            let of_members = authors(&change.old.contents.members);
+            if old.authors.difference(&of_members).any(|author| *author != ROTATION_OWED) {
+                prefixes.push(Pattern::All);
+            }
             for (address, response) in for_addresses(client, &prefixes, false, get).await? {
                 let Some(AdminResponse::Metadata(Metadata { version, content })) = response else {
                     return Err(unexpected());

@@ -261,6 +261,8 @@ def admin():
         ("OwnSettingsChange", 120, address, 6, 1),
         ("OwnSettingsList", 121, "shop.>", some(address)),
         ("Access(KeyUses", 150),
+        ("Access(Overlaps", 151),
+        ("Access(ScheduleRoster", 152, "roster"),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -296,6 +298,7 @@ def admin():
         ("Watch", 110, 2, 1, [3, 5], [(address, 5, "content")]),
         ("OwnSettings", 121, [(address, 6)]),
         ("KeyUses", 150, some([(1 << 40, [address])])),
+        ("Overlaps", 151, [(till, TIME_MS)]),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

@@ -10,7 +10,7 @@ use swarmmq_admin::{
     key_uses::KeyUses,
     roster::{
         Contents, Edition, FIRST_ROSTER_BYTES_MAX, KeyBox, KeyEpoch, LINEAGE_MAX, Member, Members,
-        ROTATION_OWED, Roster, author,
+        ROSTER_BYTES_MAX, ROTATION_OWED, Roster, authors,
     },
 };
 use swarmmq_protocol::{
@@ -85,6 +85,8 @@ struct Attempt<'a> {
     /// Epochs that have ended before keep only the grants for these. `None`: they keep all.
     uses: Option<&'a KeyUses>,
     bytes_max: usize,
+    /// Whether those who could sign metadata in the roster before still can.
+    keeps_authors: bool,
 }
 
 /// Why there is no next roster. Nothing changed.
@@ -207,7 +209,8 @@ impl MasterKey {
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Roster, RosterError> {
         let bytes_max = FIRST_ROSTER_BYTES_MAX - REVOCATION_BYTES;
-        let attempt = Attempt { rotation: Some(rotation), uses: None, bytes_max };
+        let attempt =
+            Attempt { rotation: Some(rotation), uses: None, bytes_max, keeps_authors: false };
         self.try_roster(earlier, members, attempt, random)
     }
 
@@ -228,11 +231,17 @@ impl MasterKey {
         earlier.iter().for_each(|roster| granted.merge(KeyUses::granted_by(roster)));
         let uses = Some(space.uses.as_ref().unwrap_or(&granted));
         let bytes_max = space.bytes_max.saturating_sub(REVOCATION_BYTES);
-        let mut attempts = vec![Attempt { rotation: Some(rotation), uses, bytes_max }];
+        let mut attempts =
+            vec![Attempt { rotation: Some(rotation), uses, bytes_max, keeps_authors: false }];
         if can_owe_rotation(&earlier[0].contents, &members, rotation) {
             let bytes_max = space.bytes_max;
-            attempts.push(Attempt { rotation: None, uses, bytes_max });
-            attempts.push(Attempt { rotation: None, uses: Some(&granted), bytes_max });
+            attempts.push(Attempt { rotation: None, uses, bytes_max, keeps_authors: false });
+            attempts.push(Attempt {
+                rotation: None,
+                uses: Some(&granted),
+                bytes_max,
+                keeps_authors: false,
+            });
         }
         for attempt in attempts {
             match self.try_roster(earlier, members.clone(), attempt, random) {
@@ -243,6 +252,29 @@ impl MasterKey {
         Err(RosterError::TooLarge(space.bytes_max))
     }
 
+    /// The roster that follows `base` when the overlaps of these principals have ended: their
+    /// previous keys have no key box, and every epoch that those know has ended.
+    ///
+    /// Those keys stay authors. Only an operator can sign their metadata anew.
+    pub fn roster_after_overlaps(
+        &self,
+        base: &Roster,
+        names: &[&str],
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Roster, RosterError> {
+        let mut members = base.contents.members.clone();
+        for (name, member) in &mut members {
+            member.previous_key.take_if(|_| names.contains(&name.as_str()));
+        }
+        let attempt = Attempt {
+            rotation: Some(&Rotation::None),
+            uses: Some(&KeyUses::granted_by(base)),
+            bytes_max: ROSTER_BYTES_MAX - REVOCATION_BYTES,
+            keeps_authors: true,
+        };
+        self.try_roster(&[base], members, attempt, random)
+    }
+
     fn try_roster(
         &self,
         earlier: &[&Roster],
@@ -251,7 +283,11 @@ impl MasterKey {
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Roster, RosterError> {
         let base = &earlier[0].contents;
-        let contents = self.next_contents(earlier, members, attempt.rotation, random)?;
+        let mut contents = self.next_contents(earlier, members, attempt.rotation, random)?;
+        if attempt.keeps_authors {
+            let former = base.edition.authors.iter().filter(|author| **author != ROTATION_OWED);
+            contents.edition.authors.extend(former);
+        }
         let mut roster = Roster::signed(&self.signing, contents);
         let grantees = self.add_boxes(&mut roster, random)?;
         let mut bytes = roster.to_bytes().len();
@@ -458,15 +494,6 @@ fn can_owe_rotation(old: &Contents, members: &Members, rotation: &Rotation) -> b
 /// The key at `prefix`, from that of all addresses.
 fn below(secret: &Secret, prefix: &Pattern) -> Secret {
     key_at((&Pattern::All, secret), prefix.as_str()).expect("all is below that")
-}
-
-fn authors(members: &Members) -> BTreeSet<[u8; 16]> {
-    let of = |member: &Member| {
-        let (prefixes, keys) = (member.rules.prefixes(Verb::Admin), Vec::from_iter(member.keys()));
-        let all = keys.iter().flat_map(|key| prefixes.iter().map(|it| author(key, it.as_str())));
-        Vec::from_iter(all)
-    };
-    members.values().flat_map(of).collect()
 }
 
 fn check_members(members: &Members, master: &PublicKey) -> Result<(), RosterError> {

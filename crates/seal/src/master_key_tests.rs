@@ -269,6 +269,26 @@ fn a_roster_without_any_space_takes_rights_away_and_owes_the_rotation() {
 }
 
 #[test]
+fn the_roster_after_an_overlap_has_no_key_for_the_replaced_keyring_but_keeps_its_metadata() {
+    let mut cluster = Cluster::with(&[("till", "publish:a"), ("r", "consume:a admin:a")]);
+    cluster.change(|all| {
+        let reader = all.get_mut("r").unwrap();
+        reader.previous_key = Some(reader.key);
+        reader.key = key_of("new").public();
+    });
+    let replaced = cluster.keys("r");
+    let during = seal(&cluster.keys("till"), "a").unwrap();
+
+    let next = cluster.keys.master.roster_after_overlaps(&cluster.roster, &["r"], &mut fill);
+    cluster.roster = next.unwrap();
+
+    let after = seal(&cluster.keys("till"), "a").unwrap();
+    assert!(sender(&replaced, &during).is_some() && sender(&replaced, &after).is_none());
+    assert_eq!(cluster.roster.extract(&key_of("r").public()), None);
+    assert!(cluster.keys("till").is_administrator(&key_of("r").public(), "a"));
+}
+
+#[test]
 fn a_master_key_survives_a_round_trip_and_is_never_printed() {
     let master = ClusterKeys::sample(0xa0).master;
     assert_eq!(MasterKey::parse(&master.to_text()).unwrap().public(), master.public());

@@ -73,6 +73,8 @@ struct World {
     catalog: Catalog,
     /// All versions, from 1.
     rosters: Vec<Roster>,
+    /// Those of them that have ended an overlap.
+    scheduled: BTreeSet<u64>,
     /// One for each key that a principal ever had.
     clients: Vec<Client>,
     sent: Vec<Sent>,
@@ -85,8 +87,9 @@ pub fn run(seed: u64, bug: Option<KeyBug>) -> Report {
     let cluster = ClusterKeys::generate(&mut |out| rng.fill(out)).expect("random secrets differ");
     let (master, first) = (cluster.master.clone().with_bug(bug), cluster.nodes.roster().clone());
     let clients = vec![Client { name: ROOT, keys: cluster.keys() }];
-    let (catalog, rosters, sent, report) = Default::default();
-    let mut world = World { rng, cluster, master, catalog, rosters, clients, sent, report };
+    let (catalog, rosters, scheduled, sent, report) = Default::default();
+    let mut world =
+        World { rng, cluster, master, catalog, rosters, scheduled, clients, sent, report };
     world.commit(first);
     for _ in 0..STEPS {
         let client = world.rng.below(world.clients.len() as u64) as usize;
@@ -174,7 +177,7 @@ impl World {
                 member.previous_key = self.rng.chance(500).then_some(member.key);
                 member.key = self.new_client(name);
             }
-            (Some(member), 5) if member.previous_key.is_some() => member.previous_key = None,
+            (Some(member), 5) if member.previous_key.is_some() => return self.end_overlap(name),
             (Some(_), 5) => rotation = Rotation::Of(name.into()),
             (Some(_), _) => _ = members.remove(name),
         }
@@ -195,6 +198,18 @@ impl World {
             next => self.commit(next.expect("the members are valid")),
         }
         self.reach(self.latest().contents.edition.owes_rotation(), "a rotation was owed");
+    }
+
+    /// The roster that the operator has signed for the end of this overlap takes effect.
+    fn end_overlap(&mut self, name: &str) {
+        let base = self.rosters.last().expect("there is a first one");
+        let replaced = base.contents.members[name].previous_key.expect("it has an overlap");
+        let next = self.master.roster_after_overlaps(base, &[name], &mut |out| self.rng.fill(out));
+        self.commit(next.expect("the members are valid"));
+        let is_gone = self.latest().extract(&replaced).is_none();
+        self.check(is_gone, || format!("the replaced key of {name} still has a key box"));
+        self.scheduled.insert(self.latest().version());
+        self.reach(true, "an overlap ended");
     }
 
     /// A cluster that has consumed some messages, and takes a roster that is hardly larger.
@@ -342,6 +357,9 @@ impl World {
         let Some(roster) = self.rosters.iter().find(|it| it.version() == keys.version()) else {
             return;
         };
+        // The end of an overlap changes no author.
+        let signed_by_operator = (1..=roster.version()).rfind(|it| !self.scheduled.contains(it));
+        let roster = &self.rosters[signed_by_operator.expect("the first one is") as usize - 1];
         let is_admin = self
             .member(roster, signer)
             .is_some_and(|it| it.rules.allows(Verb::Admin, Some(shown_for.as_str())));
@@ -439,7 +457,7 @@ mod tests {
             assert_eq!(report.violations, [""; 0], "seed {seed}");
             reached.extend(report.reached);
         }
-        assert_eq!(reached.len(), 7, "{reached:?}");
+        assert_eq!(reached.len(), 8, "{reached:?}");
     }
 
     #[test]

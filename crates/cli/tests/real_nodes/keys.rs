@@ -63,6 +63,71 @@ fn ended_epochs(dev: &Dev) -> usize {
     all["epochs"].as_array().unwrap().iter().filter(|it| it["current"] == false).count()
 }
 
+/// For each message in the backup `late`: its address, and whether the keyring `thief` opens it,
+/// with the secrets of a node and the rosters of that backup and of the backup `early`.
+fn opened_by(dev: &Dev, thief: &str) -> Vec<(String, bool)> {
+    let thief = swarmmq_client::ClientKeyring::load(&dev.path(thief)).unwrap();
+    let nodes = fs::read_to_string(dev.directory().join("node.keyring")).unwrap();
+    let mut loot = swarmmq_seal::Loot::of_node(&swarmmq_seal::NodeKeyring::parse(&nodes).unwrap());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let mut opened = Vec::new();
+        for name in ["early", "late"] {
+            let path = dev.path(name);
+            let memory = swarmmq_server::free_memory_bytes;
+            let backups = swarmmq_backup::Repository::open(path.to_str().unwrap(), false, memory);
+            let backups = backups.unwrap().trusting(None);
+            let point = backups.restore_point(None, None, crate::attacker::now()).await.unwrap();
+            loot.search(thief.private_key(), point.roster().unwrap());
+            for address in point.addresses().into_keys().filter(|_| name == "late") {
+                for mut messages in point.messages(address, None) {
+                    while let Some((_, sealed)) = messages.next().await.unwrap() {
+                        opened.push((address.to_string(), loot.opens(&sealed)));
+                    }
+                }
+            }
+        }
+        opened
+    })
+}
+
+#[test]
+fn a_replaced_keyring_opens_nothing_that_is_sealed_after_its_overlap() {
+    let dev = Dev::up();
+    add(&dev, "slow", "consume:other");
+    add(&dev, "reader", "consume:shop admin:shop");
+    json(&dev, "send shop.before known");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let connect = async |keyring| {
+        SwarmMq::connect(Options::new(vec![dev.node("client")], keyring)).await.unwrap()
+    };
+    runtime.block_on(async {
+        let reader = connect(swarmmq_client::ClientKeyring::load(&dev.path("reader")).unwrap());
+        let metadata = Metadata { version: 0, content: "{}".into() };
+        assert_eq!(reader.await.set_metadata("shop.before", metadata).await, Ok(true));
+    });
+    let metadata =
+        || runtime.block_on(async { connect(keyring(&dev)).await.metadata("shop.before").await });
+    json(&dev, "access rotate slow --overlap 1h --out slow-2");
+    let version = json(&dev, "access rotate reader --overlap 3s --out reader-2")["roster"].take();
+    json(&dev, "backup create --to early");
+    json(&dev, "dev stop 1");
+    json(&dev, "dev start 1");
+
+    until("the overlap has ended", SOON, || json(&dev, "access keys")["roster"] != version);
+    json(&dev, "send shop.after secret");
+    json(&dev, "backup create --to late");
+
+    let expected = [("shop.after".to_owned(), false), ("shop.before".to_owned(), true)];
+    assert_eq!(opened_by(&dev, "reader"), expected);
+    assert_eq!(json(&dev, "recv shop.after --peek --keyring reader-2")["body"], "secret");
+    json(&dev, "send other kept");
+    assert_eq!(json(&dev, "recv other --peek --keyring slow")["body"], "kept");
+    assert_eq!(metadata().unwrap().content, "{}");
+    json(&dev, "access rotate");
+    assert_eq!(metadata().unwrap().content, "{}", "the operator has signed it anew");
+}
+
 #[test]
 fn a_removed_tenant_with_a_backup_opens_only_what_it_could_read_before() {
     let dev = Dev::up();
@@ -77,37 +142,7 @@ fn a_removed_tenant_with_a_backup_opens_only_what_it_could_read_before() {
     json(&dev, "send shop.after secret --keyring till");
 
     json(&dev, "backup create --to late");
-    let eve = swarmmq_client::ClientKeyring::load(&dev.path("eve")).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let opened = runtime.block_on(async {
-        let mut loot = swarmmq_seal::Loot::of_node(
-            &swarmmq_seal::NodeKeyring::parse(
-                &fs::read_to_string(dev.directory().join("node.keyring")).unwrap(),
-            )
-            .unwrap(),
-        );
-        let mut opened = Vec::new();
-        for name in ["early", "late"] {
-            let path = dev.path(name);
-            let backups = swarmmq_backup::Repository::open(
-                path.to_str().unwrap(),
-                false,
-                swarmmq_server::free_memory_bytes,
-            )
-            .unwrap()
-            .trusting(None);
-            let point = backups.restore_point(None, None, crate::attacker::now()).await.unwrap();
-            loot.search(eve.private_key(), point.roster().unwrap());
-            for address in point.addresses().into_keys().filter(|_| name == "late") {
-                for mut messages in point.messages(address, None) {
-                    while let Some((_, sealed)) = messages.next().await.unwrap() {
-                        opened.push((address.to_string(), loot.opens(&sealed)));
-                    }
-                }
-            }
-        }
-        opened
-    });
+    let opened = opened_by(&dev, "eve");
     let expected = [("bank.a", false), ("shop.after", false), ("shop.before", true)];
     assert_eq!(opened, expected.map(|(address, opens)| (address.to_owned(), opens)));
 }

@@ -42,6 +42,8 @@ timers! {
     Access,
     /// The search for key epochs that no message needs any more.
     UnusedKeys,
+    /// The roster that ends the overlap of a replaced keyring.
+    ScheduledRoster,
     /// Nodes that have not responded to a survey.
     Surveys,
     /// The same for a forced recovery.

@@ -246,6 +246,7 @@ impl Node {
         self.leader.watches.follow(&mut self.context);
         self.operations.resume(&mut self.context);
         self.operations.watch_ended_keys(&mut self.context);
+        self.operations.watch_scheduled_roster(&mut self.context);
     }
 
     /// Tells clients and other nodes what this flush has changed.

@@ -96,6 +96,7 @@ impl Node {
             Timer::Watches => self.leader.watches.follow(cx),
             Timer::Access => self.clients.enforce_access(cx),
             Timer::UnusedKeys => self.operations.survey_unused_keys(cx),
+            Timer::ScheduledRoster => self.operations.propose_scheduled_roster(cx),
             Timer::Surveys => self.operations.continue_surveys(cx),
             Timer::WantedStop => self.operations.check_wanted_stop(cx),
             Timer::Recoveries => self.operations.expire_recoveries(cx),

@@ -13,6 +13,7 @@ mod goal;
 mod group;
 pub(crate) mod recovery;
 mod requests;
+mod scheduled_rosters;
 mod step;
 pub(crate) mod survey;
 mod trials;
@@ -131,6 +132,8 @@ pub(crate) struct Operations {
     recoveries: BTreeMap<u64, ForcedRecovery>,
     /// Surveys that are still collecting responses.
     pub(crate) surveys: BTreeMap<u64, Survey>,
+    /// When this node has last proposed a scheduled roster.
+    roster_proposed_at: Option<swarmmq_protocol::time::Instant>,
 }
 
 impl Operations {

@@ -451,18 +451,21 @@ fn out_of_range(why: String) -> (Code, String) {
     )
 }
 
+/// Decodes a roster that the master key of this cluster has signed.
+fn signed_roster(cx: &Context, bytes: bytes::Bytes) -> Result<Box<Roster>, (Code, String)> {
+    let bytes = Some(bytes).filter(|bytes| bytes.len() <= ROSTER_BYTES_MAX);
+    let roster = bytes.and_then(|bytes| Box::<Roster>::from_bytes(bytes).ok());
+    let why = "the master key of this cluster has not signed the roster";
+    roster
+        .filter(|roster| roster.master == cx.roster().master && roster.is_authentic())
+        .ok_or_else(|| (Code::Forged, why.to_owned()))
+}
+
 /// What a request about principals or join tokens leads to.
 fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, String)> {
     let event = match request {
         AccessRequest::SetRoster { roster, overlap, quotas } => {
-            let roster = Some(roster).filter(|bytes| bytes.len() <= ROSTER_BYTES_MAX);
-            let roster = roster.and_then(|bytes| Box::<Roster>::from_bytes(bytes).ok());
-            let Some(roster) =
-                roster.filter(|it| it.master == cx.roster().master && it.is_authentic())
-            else {
-                let why = "the master key of this cluster has not signed the roster";
-                return Err((Code::Forged, why.to_owned()));
-            };
+            let roster = signed_roster(cx, roster)?;
             let initial = |(name, changes): (_, QuotaChanges)| {
                 let mut quotas = Quotas::default();
                 changes.0.into_iter().for_each(|(quota, value)| quotas.set(quota, value));
@@ -470,6 +473,9 @@ fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, Stri
             };
             let quotas = quotas.into_iter().map(initial).collect();
             AccessEvent::RosterSet { roster, overlap: overlap.min(TOKEN_TIME_MAX), quotas }
+        }
+        AccessRequest::ScheduleRoster(roster) => {
+            AccessEvent::RosterScheduled(signed_roster(cx, roster)?)
         }
         AccessRequest::Bound { name, quotas } => AccessEvent::Bounded { name, quotas: quotas.0 },
         AccessRequest::Enable { name, enabled } => AccessEvent::Enabled { name, enabled },
@@ -484,6 +490,7 @@ fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, Stri
         AccessRequest::GetRoster
         | AccessRequest::Confirmations { .. }
         | AccessRequest::KeyUses
+        | AccessRequest::Overlaps
         | AccessRequest::List => {
             return Ok(Goal::Inspect(AdminRequest::Access(request)));
         }

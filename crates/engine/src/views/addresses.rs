@@ -161,6 +161,9 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
     if matches!(request, AdminRequest::SettingList) {
         return Ok(AdminResponse::Settings(catalog.settings().as_text()));
     }
+    if matches!(request, AdminRequest::Access(AccessRequest::Overlaps)) {
+        return Ok(AdminResponse::Overlaps(cx.shards.catalog().access.overlaps.clone()));
+    }
     if matches!(request, AdminRequest::Access(AccessRequest::GetRoster)) {
         return Ok(AdminResponse::Roster(super::keys::roster_state(cx).into()));
     }

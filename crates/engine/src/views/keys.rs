@@ -1,6 +1,6 @@
 //! What a node says about the roster and its key epochs.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_admin::{
     access::Pattern,
@@ -13,6 +13,9 @@ use swarmmq_codec::record;
 use swarmmq_protocol::id::{KeyId, ShardId};
 
 use crate::context::Context;
+
+/// Time in which a scheduled roster takes effect, even with an election.
+const SCHEDULE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The roster, for the operator who makes the next one.
 pub(crate) fn roster_state(cx: &Context) -> RosterState {
@@ -80,7 +83,27 @@ pub(crate) fn uses(cx: &Context) -> ShardUses {
 
 /// The warnings about the roster.
 pub(crate) fn problems(cx: &Context) -> impl Iterator<Item = Problem> {
-    restored(cx).into_iter().chain(owed_rotation(cx))
+    restored(cx).into_iter().chain(owed_rotation(cx)).chain(replaced_keyrings(cx))
+}
+
+/// Keyrings whose overlap has ended, and that are still in the roster.
+fn replaced_keyrings(cx: &Context) -> Option<Problem> {
+    let catalog = cx.shards.catalog();
+    let overlaps = catalog.access.overlaps.iter();
+    let ended = overlaps.filter(|(_, until)| cx.now.wall.since(**until) > SCHEDULE_TIME_MAX);
+    let names = Vec::from_iter(ended.map(|(name, _)| name.as_str()));
+    // Release 0.2.0 cannot read a status with this kind.
+    (!names.is_empty() && catalog.members.format >= FOURTH).then(|| Problem {
+        kind: ProblemKind::KeysExposed,
+        node: None,
+        what: "replaced keyrings have the keys of new messages".to_owned(),
+        meaning: format!(
+            "{} cannot connect, but open them with a disk or a backup; one is that of {}",
+            names.len(),
+            names[0]
+        ),
+        action: "`swarmmq access rotate`".to_owned(),
+    })
 }
 
 fn owed_rotation(cx: &Context) -> Option<Problem> {

@@ -300,12 +300,14 @@ impl Edit {
         }];
         match self {
             Self::Rotate(_, Some(_), overlap) if !overlap.is_zero() => lines.push(format!(
-                "the previous keyring is accepted for {}, and has the keys of new messages until the next `swarmmq access rotate` after that",
+                "the previous keyring is accepted for {}",
                 format_duration(*overlap)
             )),
             Self::Deny(_, given) => {
                 let gone = || given.iter().flat_map(|(_, rules)| &rules.0);
-                let overlaps = |a: &Rule, b: &Rule| a.verb == b.verb && a.pattern.intersection(&b.pattern).is_some();
+                let overlaps = |a: &Rule, b: &Rule| {
+                    a.verb == b.verb && a.pattern.intersection(&b.pattern).is_some()
+                };
                 let rules = change.new.contents.members[name].rules.0.iter();
                 let left = listed(rules.filter(|left| gone().any(|it| overlaps(left, it))));
                 if !left.is_empty() {
