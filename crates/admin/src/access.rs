@@ -1,14 +1,14 @@
 //! Principals, their rules and quotas, and the administration requests for them.
 //!
 //! A principal can do only what one of its rules allows. A rule has one verb and one address
-//! prefix. See docs/decisions/0014-access.md.
+//! prefix, and can name a group. See docs/decisions/0014-access.md.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use bytes::Bytes;
 use swarmmq_codec::{encoded_as, record, variants, wrappers};
 use swarmmq_protocol::{
-    id::{Address, NameError, NodeId},
+    id::{Address, GroupName, NameError, NodeId},
     key_pair::PublicKey,
     limits::PRINCIPALS_MAX,
     principal::PrincipalName,
@@ -108,20 +108,50 @@ impl Pattern {
     }
 }
 
-record! {
-    /// Allows one verb for the addresses of one pattern.
-    #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-    pub struct Rule {
-        /// Allowed action.
-        pub verb: Verb,
-        /// Addresses that it is allowed for.
-        pub pattern: Pattern,
+/// Allows one verb for the addresses of one pattern.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Rule {
+    /// Allowed action.
+    pub verb: Verb,
+    /// Addresses that it is allowed for.
+    pub pattern: Pattern,
+    /// The only group that it is allowed in, from data format 4 on. Other principals can use that
+    /// group only by such a rule.
+    pub group: Option<GroupName>,
+}
+
+// A build that knows no groups refuses the `@`, so it cannot take the rule for a wider one.
+encoded_as!(Rule, (Verb, String), |rule| (rule.verb, rule.scope()), |(verb, scope)| {
+    Self::parse(verb, &scope).ok()
+});
+
+impl Rule {
+    /// The rule with `verb` for `scope`, which is `PREFIX` or `PREFIX@GROUP`.
+    fn parse(verb: Verb, scope: &str) -> Result<Self, RuleError> {
+        let (prefix, group) = match scope.split_once('@') {
+            Some((prefix, group)) => (prefix, Some(group)),
+            None => (scope, None),
+        };
+        let pattern = Pattern::parse(prefix).map_err(RuleError::Prefix)?;
+        let group = group.map(GroupName::parse).transpose().map_err(RuleError::Group)?;
+        if group.is_some() && !matches!(verb, Verb::Consume | Verb::Settle) {
+            return Err(RuleError::VerbWithoutGroups);
+        }
+        Ok(Self { verb, pattern, group })
+    }
+
+    /// What follows the verb: `PREFIX` or `PREFIX@GROUP`.
+    pub fn scope(&self) -> String {
+        match &self.group {
+            Some(group) => format!("{}@{group}", self.pattern.as_str()),
+            None => self.pattern.as_str().to_owned(),
+        }
     }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.verb.text(), self.pattern.as_str())
+        write!(f, "{}:{}", self.verb.text(), self.scope())
     }
 }
 
@@ -139,6 +169,12 @@ pub enum RuleError {
     /// The prefix is not a valid address.
     #[error("the prefix is neither * nor an address: {0}")]
     Prefix(NameError),
+    /// What follows `@` is not a valid name of a group.
+    #[error("what follows @ is no name of a group: {0}")]
+    Group(NameError),
+    /// The verb has nothing to do with groups.
+    #[error("only use, consume and settle can name a group")]
+    VerbWithoutGroups,
 }
 
 /// Rules of one principal, at most [`RULES_MAX`](swarmmq_protocol::limits::RULES_MAX).
@@ -150,21 +186,24 @@ encoded_as!(Rules, Vec<Rule>, |this| this.0.iter().cloned().collect(), |rules| {
 });
 
 impl Rules {
-    /// Adds the rules of `text`: `VERB:PREFIX` or `VERB:*`. The verb `use` stands for publish,
-    /// consume and settle.
+    /// Adds the rules of `text`: `VERB:PREFIX` or `VERB:*`, with `@GROUP` for one group. The verb
+    /// `use` stands for consume and settle, and without a group also for publish.
     pub fn add(&mut self, text: &str) -> Result<(), RuleError> {
-        let (verb, pattern) = text.split_once(':').ok_or(RuleError::Form)?;
+        let (verb, scope) = text.split_once(':').ok_or(RuleError::Form)?;
         let verbs: &[Verb] = match verb {
+            // What it published would reach all other groups.
+            "use" if scope.contains('@') => &[Verb::Consume, Verb::Settle],
             "use" => &[Verb::Publish, Verb::Consume, Verb::Settle],
             _ => &[Verb::parse(verb).ok_or_else(|| RuleError::Verb(verb.to_owned()))?],
         };
-        let pattern = Pattern::parse(pattern).map_err(RuleError::Prefix)?;
-        self.0.extend(verbs.iter().map(|verb| Rule { verb: *verb, pattern: pattern.clone() }));
+        for verb in verbs {
+            self.0.insert(Rule::parse(*verb, scope)?);
+        }
         Ok(())
     }
 
-    /// Whether `verb` is allowed for `address`. `None`: for the whole cluster, which only a rule
-    /// with `*` allows.
+    /// Whether `verb` is allowed for `address`, in any group. `None`: for the whole cluster, which
+    /// only a rule with `*` allows.
     pub fn allows(&self, verb: Verb, address: Option<&str>) -> bool {
         self.0.iter().any(|rule| {
             rule.verb == verb
@@ -188,6 +227,25 @@ impl Rules {
     /// Whether `verb` is allowed for any address.
     pub fn have(&self, verb: Verb) -> bool {
         self.0.iter().any(|rule| rule.verb == verb)
+    }
+
+    /// The groups that the rules for `address` name. If there are any, the principal has no others
+    /// there.
+    pub fn groups_at<'a>(&'a self, address: &'a str) -> impl Iterator<Item = &'a GroupName> {
+        self.0
+            .iter()
+            .filter_map(|rule| rule.group.as_ref().filter(|_| rule.pattern.covers(address)))
+    }
+
+    /// Whether a rule for `address` names `group`.
+    pub fn name_group(&self, address: &str, group: &GroupName) -> bool {
+        self.groups_at(address).any(|named| named == group)
+    }
+
+    /// Whether a rule for `address` has `verb`, and names no other group than `group`.
+    pub fn allow_in_group(&self, verb: Verb, address: &str, group: &GroupName) -> bool {
+        let fits = |rule: &&Rule| rule.group.as_ref().is_none_or(|named| named == group);
+        self.0.iter().filter(fits).any(|rule| rule.verb == verb && rule.pattern.covers(address))
     }
 }
 
@@ -392,6 +450,8 @@ record! {
 
 #[cfg(test)]
 mod tests {
+    use swarmmq_codec::Field;
+
     use super::*;
 
     fn rules(texts: &[&str]) -> Rules {
@@ -449,12 +509,40 @@ mod tests {
     }
 
     #[test]
+    fn use_of_a_group_receives_in_that_group_and_sends_nothing() {
+        let all = rules(&["use:shop@analytics"]);
+        let texts: Vec<String> = all.0.iter().map(Rule::to_string).collect();
+        assert_eq!(texts, ["consume:shop@analytics", "settle:shop@analytics"]);
+        let settles = |address, group| {
+            all.allow_in_group(Verb::Settle, address, &GroupName::parse(group).unwrap())
+        };
+        assert!(settles("shop.orders", "analytics"));
+        assert!(!settles("shop.orders", "billing") && !settles("shopping", "analytics"));
+    }
+
+    #[test]
+    fn a_group_follows_the_prefix_in_the_bytes_of_a_rule() {
+        let read = |bytes: &'static [u8]| Rule::from_bytes(bytes.into()).map(|it| it.to_string());
+        assert_eq!(read(b"\x02\x01a").unwrap(), "consume:a");
+        assert_eq!(read(b"\x02\x03a@g").unwrap(), "consume:a@g");
+        assert!(read(b"\x04\x03a@g").is_err() && read(b"\x02\x02a@").is_err());
+        let all = rules(&["use:*@g", "use:a"]);
+        assert_eq!(Rules::from_bytes(all.to_bytes()).unwrap(), all);
+    }
+
+    #[test]
     fn invalid_rules_are_refused_with_the_reason() {
         let mut rules = Rules::default();
         assert_eq!(rules.add("publish"), Err(RuleError::Form));
         assert_eq!(rules.add("send:a"), Err(RuleError::Verb("send".into())));
         assert_eq!(rules.add("publish:a.*"), Err(RuleError::Prefix(NameError::Character('*'))));
         assert_eq!(rules.add("publish:"), Err(RuleError::Prefix(NameError::EmptySegment)));
+        for text in ["publish:a@g", "admin:a@g", "observe:*@g"] {
+            assert_eq!(rules.add(text), Err(RuleError::VerbWithoutGroups));
+        }
+        for text in ["use:a@", "use:a@g@h", "use:a@*", "use:a@g.h", "use:a@_g"] {
+            assert!(matches!(rules.add(text), Err(RuleError::Group(_))), "{text}");
+        }
         assert_eq!(rules, Rules::default());
     }
 

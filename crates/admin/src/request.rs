@@ -9,6 +9,7 @@ use swarmmq_protocol::{
     id::{Address, DedupHash, GroupName, MessageId, NodeId, ProducerName, ShardId, Term},
     limits::NODES_MAX,
     order::Order,
+    principal::PrincipalName,
     time::WallTime,
 };
 
@@ -245,6 +246,13 @@ variants! {
         } = 71,
         /// Request about principals or join tokens.
         Access(AccessRequest) = 18..=25,
+        /// Lists one page of the groups that a principal has created, or that its rules name.
+        GroupsOfPrincipal {
+            /// The principal.
+            name: PrincipalName,
+            /// The last group of the page before.
+            after: Option<(Address, GroupName)>,
+        } = 140,
         /// Asks which shards have lost their majority for good, and what is left of them.
         RecoveryPlan {
             /// Nodes that are lost for good.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
-    id::{Address, NodeId, ProducerEpoch, ProducerId, ShardId},
+    id::{Address, GroupName, NodeId, ProducerEpoch, ProducerId, ShardId},
     mac::BackupKey,
     order::Order,
 };
@@ -84,6 +84,8 @@ variants! {
         Overlaps(BTreeMap<String, swarmmq_protocol::time::WallTime>) = 151,
         /// Response to `List` of principals.
         Principals(Vec<PrincipalInfo>) = 24,
+        /// Response to `GroupsOfPrincipal`.
+        GroupsOfPrincipal(Vec<(Address, GroupName)>) = 140,
         /// Response to `RecoveryPlan`: every shard that has lost its majority for good, the cluster
         /// shard first.
         RecoveryPlan(Vec<ShardRecovery>) = 53,

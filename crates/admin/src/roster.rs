@@ -155,7 +155,7 @@ impl Member {
 
     /// Root, which may do everything.
     pub fn root(key: PublicKey) -> Self {
-        let rule = |verb| crate::access::Rule { verb, pattern: Pattern::All };
+        let rule = |verb| crate::access::Rule { verb, pattern: Pattern::All, group: None };
         Self::new(key, Rules(Verb::ALL.map(rule).into()))
     }
 
@@ -288,6 +288,12 @@ impl Roster {
     /// Its version.
     pub fn version(&self) -> u64 {
         self.contents.edition.version
+    }
+
+    /// Whether a rule names a group, which needs data format 4.
+    pub fn names_groups(&self) -> bool {
+        let mut rules = self.contents.members.values().flat_map(|member| &member.rules.0);
+        rules.any(|rule| rule.group.is_some())
     }
 
     /// The epochs that were not dropped.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use swarmmq_admin::{
-    access::{Quota, Quotas, Rules},
+    access::{Pattern, Quota, Quotas, Rules},
     roster::{Roster, SCHEDULED_MAX},
 };
 use swarmmq_codec::{record, variants};
@@ -183,6 +183,8 @@ record! {
         made: BTreeMap<PrincipalName, [u32; 3]> = BTreeMap::new(),
         /// Principals by the owner of their producers; follows from `principals`.
         names: BTreeMap<Owner, PrincipalName> = BTreeMap::new(),
+        /// Where rules name each group; follows from `principals`.
+        named_groups: BTreeMap<GroupName, BTreeSet<Pattern>> = BTreeMap::new(),
     }
     check |access| access.roster.as_ref().is_none_or(Roster::is_authentic);
     restore Self::reindex;
@@ -207,6 +209,12 @@ impl Access {
                 .insert(name, Principal { enabled, quotas, rules: member.rules.clone() });
         }
         self.names = self.principals.keys().map(|it| (Owner::named(it), it.clone())).collect();
+        self.named_groups.clear();
+        for rule in self.principals.values().flat_map(|principal| &principal.rules.0) {
+            if let Some(group) = &rule.group {
+                self.named_groups.entry(group.clone()).or_default().insert(rule.pattern.clone());
+            }
+        }
         self.made.clear();
         for (owned, owner) in std::mem::take(&mut self.owners) {
             if self.principals.contains_key(&owner) {
@@ -283,6 +291,11 @@ impl Access {
     /// All principals by the owner of their producers. Other producers count as those of root.
     pub fn names(&self) -> &BTreeMap<Owner, PrincipalName> {
         &self.names
+    }
+
+    /// The groups that rules name, each with the patterns of those rules.
+    pub(crate) fn named_groups(&self) -> &BTreeMap<GroupName, BTreeSet<Pattern>> {
+        &self.named_groups
     }
 
     /// A quota of the principal behind `owner`. 0: it has none.

@@ -1,6 +1,6 @@
 //! Tests of access control in the catalog: principals, quotas, ownership and join tokens.
 
-use swarmmq_admin::{group::Lifetime, roster};
+use swarmmq_admin::{format, group::Lifetime, roster};
 use swarmmq_codec::Field;
 use swarmmq_protocol::{key_pair::PrivateKey, order::Order};
 use swarmmq_queues::settings::Settings;
@@ -8,6 +8,7 @@ use swarmmq_queues::settings::Settings;
 use super::*;
 use crate::{
     Catalog,
+    closed_groups::Barrier,
     members::{NodeEvent, REPLICAS},
 };
 
@@ -42,7 +43,7 @@ fn member(incarnation: u64) -> Member {
         admin: at("4"),
         key: None,
         draining: false,
-        format: swarmmq_admin::format::FIRST,
+        format: format::FIRST,
         zone: None,
     }
 }
@@ -338,4 +339,39 @@ fn scheduled_rosters_are_due_when_their_overlaps_end_and_any_other_roster_discar
     assert_eq!(due(&Access { is_restored: true, ..access.clone() }), None);
     set_with_overlap(&mut access, roster_with_overlaps(4, &["b"]), 0);
     assert_eq!(due(&access), None);
+}
+
+#[test]
+fn only_a_group_that_is_created_in_data_format_4_is_closed() {
+    let mut catalog = Catalog::default();
+    let apply = |catalog: &mut Catalog, event: CatalogEvent| {
+        assert_eq!(catalog.apply(Default::default(), &event, &mut Vec::new()), Outcome::Done);
+    };
+    let roster = next_roster(&catalog.access, &[("till", &[])], |_| {});
+    apply(&mut catalog, CatalogEvent::Access(roster));
+    apply(&mut catalog, made("shop"));
+    for (format, created) in [(format::FIRST, "old"), (format::FOURTH, "new")] {
+        catalog.members.format = format;
+        let event = Box::new(group("shop", created));
+        apply(
+            &mut catalog,
+            CatalogEvent::Access(AccessEvent::RequestedBy { name: name("till"), event }),
+        );
+    }
+    let barrier = |group| {
+        let group = GroupName::parse(group).unwrap();
+        catalog.barrier("other", &rules(&["use:shop"]), &address("shop"), &group)
+    };
+    assert_eq!([barrier("old"), barrier("new")], [None, Some(Barrier::Created)]);
+    apply(&mut catalog, CatalogEvent::AddressRemoved { address: address("shop") });
+    assert_eq!(catalog.closed_groups, Default::default());
+}
+
+#[test]
+fn a_roster_that_names_a_group_needs_data_format_4() {
+    let format_of = |rule| {
+        let give = |all: &mut roster::Members| all.get_mut("till").unwrap().rules = rules(&[rule]);
+        CatalogEvent::Access(next_roster(&Access::default(), &[("till", &[])], give)).format()
+    };
+    assert_eq!(["use:shop", "use:shop@g"].map(format_of), [format::FIRST, format::FOURTH]);
 }

@@ -109,6 +109,7 @@ impl Catalog {
             let name = GroupName::parse(ReplyParts::GROUP).expect("a constant");
             groups.push((name, Lifetime::Temporary));
         }
+        groups.iter().for_each(|(name, _)| self.close_like_wildcard(address, name));
         let entry = self.addresses.get_mut(address).expect("the caller has inserted it");
         // Of groups with one name, that of the longest wildcard comes last and counts.
         for (name, lifetime) in groups {
@@ -146,7 +147,7 @@ impl Catalog {
 }
 
 /// `>`, `a.>` and `a.b.>` for `a.b.c`.
-fn wildcards_above(address: &Address) -> impl Iterator<Item = Address> {
+pub(crate) fn wildcards_above(address: &Address) -> impl Iterator<Item = Address> {
     let text = address.as_str();
     let ends = [0].into_iter().chain(text.match_indices('.').map(|(at, _)| at + 1));
     ends.filter_map(|end| Address::parse_any(&format!("{}>", &text[..end])).ok())

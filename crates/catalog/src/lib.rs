@@ -13,6 +13,7 @@ pub mod address_moves;
 pub mod assignments;
 mod changes;
 mod clock;
+pub mod closed_groups;
 pub mod controls;
 pub mod event;
 pub mod expiry;
@@ -60,6 +61,7 @@ use crate::{
     access::{Access, AccessEvent, Owned},
     address_moves::LatestMove,
     changes::OldValues,
+    closed_groups::ClosedGroups,
     event::CatalogEvent,
     expiry::{Activity, Expiring, Expiry},
     members::{Members, NodeEvent},
@@ -143,6 +145,8 @@ record! {
         pub ephemeral: BTreeSet<Address> = BTreeSet::new(),
         /// The groups that have a longest tolerated wait. An extension of the snapshot stores them.
         pub wait_limits: WaitLimits = WaitLimits::default(),
+        /// The groups that only their creators may use. An extension of the snapshot stores them.
+        pub closed_groups: ClosedGroups = ClosedGroups::default(),
         /// Latest epoch of each named producer. Each principal has names of its own; `None`: root.
         pub producers: BTreeMap<(Option<PrincipalName>, ProducerName), ProducerEpoch>,
         /// Number of data shards. 0 until the cluster has its first member.
@@ -301,6 +305,7 @@ impl Catalog {
         let exists = |address| self.addresses.contains_key(address);
         assert!(self.ephemeral.iter().all(exists), "an ephemeral address exists");
         assert!(self.has_groups_of_wait_limits(), "a group with a wait limit exists");
+        assert!(self.has_closed_groups_and_creators(), "a closed group and its creator exist");
         assert!(self.own_settings.keys().all(exists), "an address with own settings exists");
         for (address, entry) in &self.addresses {
             let groups = entry.groups.values().map(|group| group.revision);
@@ -331,7 +336,7 @@ impl Catalog {
                 }
                 outcome
             }
-            CatalogEvent::Access(event) => self.access.apply(time, event),
+            CatalogEvent::Access(event) => self.change_access(time, event),
             CatalogEvent::Set { name, value } => self.change_setting(name, value),
             CatalogEvent::Trial(event) => self.apply_trial(time, event),
             CatalogEvent::ClockAccepted(acceptance) => {
@@ -403,6 +408,14 @@ impl Catalog {
             (since, false) => since,
         };
         Outcome::Done
+    }
+
+    fn change_access(&mut self, time: WallTime, event: &AccessEvent) -> Outcome {
+        let outcome = self.access.apply(time, event);
+        if let AccessEvent::RosterSet { .. } = event {
+            self.open_orphaned_groups();
+        }
+        outcome
     }
 
     fn change_members(&mut self, event: &NodeEvent) -> Outcome {
@@ -505,6 +518,7 @@ impl Catalog {
         }
         for gone in [address].into_iter().chain(&dead) {
             self.wait_limits.remove_address(gone);
+            self.closed_groups.remove_address(gone);
             let later = self.expiring.range((gone.clone(), None)..).map(|(of, _)| of.clone());
             let own = Vec::from_iter(later.take_while(|of| of.0 == *gone));
             own.iter().for_each(|of| _ = self.expiring.remove(of));
@@ -536,6 +550,7 @@ impl Catalog {
             start.unwrap_or(if entry.groups.is_empty() { Start::Oldest } else { Start::End });
         self.revision += 1;
         entry.groups.insert(group.clone(), Definition::new(self.revision, start));
+        self.close_like_wildcard(address, group);
         if lifetime != Lifetime::Permanent {
             let expiry = Expiry { lifetime, usage: Activity::Unused(time) };
             self.expiring.insert((address.clone(), Some(group.clone())), expiry);
@@ -551,6 +566,7 @@ impl Catalog {
             return Outcome::Refused(Code::NoSuchGroup);
         }
         self.wait_limits.set(address, group, None);
+        self.closed_groups.remove_group(address, group);
         if self.drop_if_empty(address) {
             return Outcome::Done;
         }
@@ -669,6 +685,9 @@ impl Catalog {
         // A wildcard without settings is not created.
         let is_there = !matches!(&owned, Owned::Address(it) if !self.addresses.contains_key(it));
         if !exists && is_there && matches!(outcome, Outcome::Done | Outcome::Count(_)) {
+            if let Owned::Group(address, group) = &owned {
+                self.close_for(name, address, group);
+            }
             self.access.own(name, owned);
         }
         outcome

@@ -88,7 +88,7 @@ impl Sandbox {
         while !probe.serves(&cluster.nodes[0], false).await {
             tokio::time::sleep(POLL).await;
         }
-        let tenant = Tenant::connect(cluster.client_options()?, "sqs").await?;
+        let tenant = Tenant::connect(cluster.client_options()?, "sqs", &[]).await?;
         if let Some(path) = &self.file {
             let created = declaration.create(&tenant, (endpoint, &self.region, ACCOUNT)).await;
             created.map_err(|why| invalid(path, &why))?;

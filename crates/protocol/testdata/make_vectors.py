@@ -260,6 +260,7 @@ def admin():
         ("ConsumerDied", 113, address, group, consumer, secret, 1),
         ("OwnSettingsChange", 120, address, 6, 1),
         ("OwnSettingsList", 121, "shop.>", some(address)),
+        ("GroupsOfPrincipal", 140, till, some(address, group)),
         ("Access(KeyUses", 150),
         ("Access(Overlaps", 151),
         ("Access(ScheduleRoster", 152, "roster"),
@@ -297,6 +298,8 @@ def admin():
         ("ClockCheck", 92, 3, 600_000, TIME_MS, 12),
         ("Watch", 110, 2, 1, [3, 5], [(address, 5, "content")]),
         ("OwnSettings", 121, [(address, 6)]),
+        ("GroupsOfPrincipal", 140, [(address, group)]),
+        ("Principals", 24, [(till, 1, key, none, 0, [(2, f"{address}@{group}"), (3, f"{address}@{group}")], [], 0, 1, 0, 0)]),
         ("KeyUses", 150, some([(1 << 40, [address])])),
         ("Overlaps", 151, [(till, TIME_MS)]),
     ]

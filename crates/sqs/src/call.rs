@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::{error::Result, tenant::Tenant, wire::Parameters};
+use crate::{Callers, error::Result, tenant::Tenant, wire::Parameters};
 
 /// One authenticated request.
 #[derive(Clone, Copy)]
@@ -22,6 +22,8 @@ pub(crate) struct Call<'a> {
     pub(crate) trace: Option<&'a str>,
     /// See [`Config::is_sandbox`](crate::Config::is_sandbox).
     pub(crate) is_sandbox: bool,
+    /// All who may call this front end. `None`: the request comes from a file.
+    pub(crate) callers: Option<&'a watch::Receiver<Arc<Callers>>>,
     /// Becomes true when the front end stops.
     pub(crate) stopping: &'a watch::Receiver<bool>,
 }

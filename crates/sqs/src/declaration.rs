@@ -54,6 +54,7 @@ impl Declaration {
             region,
             trace,
             is_sandbox,
+            callers: None,
             stopping,
         };
         let failed = |what: &str, name: &str, fault: error::Fault| {

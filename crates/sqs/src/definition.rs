@@ -11,6 +11,7 @@ use crate::{
     error::{self, Fault, Result, invalid},
     moving::Task,
     names,
+    targets::Target,
 };
 
 pub(crate) const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -93,6 +94,9 @@ pub(crate) struct Subscription {
     /// The end of its ARN.
     pub(crate) id: String,
     pub(crate) queue_arn: String,
+    /// The prefix of the queue. `None`: that of the topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) prefix: Option<String>,
     /// The endpoint that it was made at, for the URLs in an envelope.
     pub(crate) endpoint: String,
     /// Who has made it.
@@ -115,6 +119,12 @@ impl Redrive {
 impl Subscription {
     pub(crate) fn queue(&self) -> &str {
         names::name_in_arn(&self.queue_arn).unwrap_or_default()
+    }
+
+    /// Its queue, and then that for what this cannot take.
+    pub(crate) fn targets(&self) -> Vec<Target> {
+        let first = Target { prefix: self.prefix.clone(), name: self.queue().to_owned() };
+        [first].into_iter().chain(self.dead_letter_queue().map(Target::own)).collect()
     }
 
     /// The filter for a message whose publisher has seen this version of the definition.
@@ -144,7 +154,7 @@ impl Subscription {
     }
 
     /// The queue for what its own cannot take.
-    pub(crate) fn dead_letter_queue(&self) -> Option<String> {
+    fn dead_letter_queue(&self) -> Option<String> {
         let policy: Value = serde_json::from_str(self.attributes.get("RedrivePolicy")?).ok()?;
         names::name_in_arn(policy["deadLetterTargetArn"].as_str()?).map(str::to_owned)
     }
@@ -275,10 +285,9 @@ impl Definition {
     }
 
     /// The names of the queues that front ends copy its messages to.
-    pub(crate) fn targets(&self) -> impl Iterator<Item = String> {
-        let of = |it: &Subscription| [Some(it.queue().to_owned()), it.dead_letter_queue()];
-        let subscribed = self.subscriptions.iter().flat_map(of).flatten();
-        subscribed.chain(self.redrive.iter().map(|it| it.target().to_owned()))
+    pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
+        let subscribed = self.subscriptions.iter().flat_map(Subscription::targets);
+        subscribed.chain(self.redrive.iter().map(|it| Target::own(it.target())))
     }
 
     pub(crate) fn text(&self, name: &str) -> &str {

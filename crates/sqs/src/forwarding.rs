@@ -34,6 +34,7 @@ use crate::{
     receiving::{RECEIVE_COUNT, SENT_AT, SOURCE_ARN},
     sending::DEDUP_ID,
     subscriptions::policy_of,
+    targets::Target,
     tenant::{Resource, Tenant, lock},
     uuid_of,
 };
@@ -202,8 +203,8 @@ struct Plan {
     rule: Rule,
     /// The address and the group that have the originals.
     from: (String, String),
-    /// The names of the queue, and then of that for what it cannot take.
-    queues: Vec<String>,
+    /// The queue, and then that for what it cannot take.
+    queues: Vec<Target>,
 }
 
 /// Why an original is not needed any more.
@@ -283,20 +284,18 @@ impl Forwarder<'_> {
             source => source?,
         };
         let Some(rule) = rule_of(&source) else { return Ok(None) };
-        let (from, queue, spare) = match &rule {
+        let (from, queues) = match &rule {
             Rule::Letters(it) => {
-                ((format!("{}.dlq", source.address), letters_group()), it.target(), None)
+                let letters = (format!("{}.dlq", source.address), letters_group());
+                (letters, vec![Target::own(it.target())])
             }
-            Rule::Notifications(it) => {
-                ((source.address.clone(), it.group()), it.queue(), it.dead_letter_queue())
-            }
+            Rule::Notifications(it) => ((source.address.clone(), it.group()), it.targets()),
         };
-        let Ok(address) = tenant.address_of(Sqs, queue) else { return Ok(None) };
+        let Ok(address) = tenant.address_of_target(&queues[0]) else { return Ok(None) };
         let keys = tenant.client.keys().await?;
         if !Address::parse(&address).is_ok_and(|it| keys.can_seal(&it)) {
             return Ok(None);
         }
-        let queues = Vec::from_iter([queue.to_owned()].into_iter().chain(spare));
         tenant.check_targets(source.writer.as_ref(), queues.clone()).await?;
         if let Rule::Notifications(subscription) = &rule {
             self.load_filters(&source, subscription).await?;
@@ -360,16 +359,16 @@ impl Forwarder<'_> {
     /// finds none is never cached, so a new queue misses nothing that was published after it.
     async fn target_addresses(&self, plan: &Plan) -> Result<Vec<String>> {
         let mut addresses = Vec::new();
-        for name in &plan.queues {
+        for target in &plan.queues {
             if let Rule::Notifications(_) = plan.rule {
-                match self.tenant.cached(Sqs, name).await {
+                match self.tenant.find_target(target).await {
                     Err(fault) if fault.kind == error::NO_QUEUE => continue,
                     Err(fault) if fault.kind == error::UNAVAILABLE => return Err(fault),
                     // An address can take messages although its metadata is of no use.
-                    Ok(_) | Err(_) => {}
+                    Ok(()) | Err(_) => {}
                 }
             }
-            addresses.push(self.tenant.address_of(Sqs, name)?);
+            addresses.push(self.tenant.address_of_target(target)?);
         }
         Ok(addresses)
     }

@@ -519,6 +519,7 @@ impl Server {
             region,
             trace,
             is_sandbox,
+            callers: Some(&self.config.callers),
             stopping,
         };
         match known.service {

@@ -8,6 +8,7 @@
 //! `http` accepts and authenticates requests, `health` answers probes, and `wire` has encodings.
 //! `queues`, `sending`, `receiving` and `moving` are the operations of SQS; `topics`,
 //! `subscriptions` and `publishing` those of SNS. `forwarding` copies messages in the background.
+//! `group_queue` and `targets` reach the addresses of other teams.
 //! The other modules are pure, except `tenant`, which has the connections to the cluster.
 
 mod call;
@@ -16,6 +17,7 @@ mod definition;
 mod error;
 mod filter;
 mod forwarding;
+mod group_queue;
 mod health;
 mod http;
 mod message;
@@ -28,6 +30,7 @@ mod receiving;
 mod sending;
 mod signature;
 mod subscriptions;
+mod targets;
 mod tenant;
 mod topics;
 mod wire;
@@ -42,7 +45,7 @@ use base16ct::lower::encode_string as hex;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-pub use self::{declaration::Declaration, http::serve, tenant::Tenant};
+pub use self::{declaration::Declaration, group_queue::GroupQueue, http::serve, tenant::Tenant};
 
 /// How a front end serves.
 #[derive(Debug)]

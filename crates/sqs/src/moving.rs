@@ -87,6 +87,9 @@ fn no_resource(parameter: &str) -> error::Fault {
 impl Call<'_> {
     async fn queue_by_arn(&self, parameter: &str) -> Result<Arc<Resource>> {
         let name = names::name_in_arn(self.parameters.required(parameter)?);
+        if let Some(queue) = name.and_then(|name| self.tenant.group_queue(name)) {
+            return Err(queue.only_receives());
+        }
         match self.tenant.read(Sqs, name.unwrap_or_default()).await {
             Err(fault) if fault.kind == error::NO_QUEUE => Err(no_resource(parameter)),
             other => other,

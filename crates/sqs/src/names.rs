@@ -106,6 +106,11 @@ pub(crate) fn name_in_arn(arn: &str) -> Option<&str> {
     }
 }
 
+/// The prefix in an ARN that has `prefix=PREFIX` in the place of the account.
+pub(crate) fn prefix_in_arn(arn: &str) -> Option<&str> {
+    arn.split(':').nth(4)?.strip_prefix("prefix=")
+}
+
 /// `arn` with another name at its end.
 pub(crate) fn arn_with(arn: &str, name: &str) -> String {
     format!("{}:{name}", arn.rsplit_once(':').map_or("", |(start, _)| start))

@@ -11,6 +11,7 @@ use crate::{
     error::{self, Fault, Result, invalid, missing},
     names::{self, Service::Sqs},
     now_ms,
+    targets::Target,
     tenant::{GROUP, Resource, Tenant},
     wire::without_empty,
 };
@@ -48,6 +49,9 @@ pub(crate) const ACTIONS: [&str; 23] = [
 impl Call<'_> {
     /// Runs one of [`ACTIONS`]. Null: it has no result.
     pub(crate) async fn run_sqs(&self, action: &str) -> Result<Value> {
+        if let Some(result) = self.run_on_group(action).await? {
+            return Ok(result);
+        }
         // Each future is boxed, so that a waiting request takes only the memory of its own.
         match action {
             "SendMessage" => Box::pin(self.send()).await,
@@ -187,7 +191,9 @@ impl Call<'_> {
             Ok(target) if !target.definition.allows_redrive_from(name) => {
                 "The redrive allow policy of the target does not permit this queue."
             }
-            Ok(target) => return self.tenant.check_targets(None, [target.name.clone()]).await,
+            Ok(target) => {
+                return self.tenant.check_targets(None, [Target::own(&target.name)]).await;
+            }
         };
         Err(invalid("RedrivePolicy", &attributes["RedrivePolicy"], reason))
     }
@@ -222,7 +228,7 @@ impl Call<'_> {
         let queue = self.tenant.read(Sqs, self.name()?).await?;
         let info = self.tenant.client.address_info(&queue.address).await?;
         let (lag, leased) = info
-            .group(GROUP)
+            .group(&queue.group)
             .map_or((info.messages - info.delayed, 0), |it| (it.lag_messages, it.leased));
         let seconds = |time: Option<std::time::Duration>| time.unwrap_or_default().as_secs();
         let mut all = queue.definition.effective(queue.is_fifo);
@@ -337,7 +343,7 @@ fn too_many_tags(queue: &str) -> Fault {
 }
 
 /// Fails if a queue that exists has other values for these attributes.
-fn compare(queue: &Resource, attributes: &Texts) -> Result<()> {
+pub(crate) fn compare(queue: &Resource, attributes: &Texts) -> Result<()> {
     let has = queue.definition.effective(queue.is_fifo);
     match attributes
         .iter()

@@ -19,7 +19,7 @@ use crate::{
     now_ms,
     sending::sequence_number,
     sha256,
-    tenant::{GROUP, Resource, Tenant},
+    tenant::{Resource, Tenant},
     uuid_of,
     wire::{Parameters, batch_result, object},
 };
@@ -68,7 +68,7 @@ pub(crate) async fn pull(
 ) -> Result<Vec<Leased>> {
     let (client, _permit) = tenant.for_pull().await?;
     let (puller, Wanted { id, messages_max, lease }) =
-        (client.puller_of_existing(&queue.address, GROUP)?.with_key_batches(), wanted);
+        (client.puller_of_existing(&queue.address, &queue.group)?.with_key_batches(), wanted);
     let pulled = match id {
         Some(id) => puller.receive_as(id, messages_max, wait, lease).await,
         None => puller.receive(messages_max, wait, lease).await,
@@ -77,8 +77,8 @@ pub(crate) async fn pull(
         Err(Error::Failed { code: Code::NoSuchGroup, .. }) => {
             tenant.read(Sqs, &queue.name).await?;
             let why = format!(
-                "The address {} has no group {GROUP}. CreateQueue or `swarmmq group create` adds it.",
-                queue.address
+                "The address {} has no group {}. CreateQueue or `swarmmq group create` adds it.",
+                queue.address, queue.group
             );
             return Err(error::NO_QUEUE.because(why));
         }
@@ -212,7 +212,7 @@ impl Call<'_> {
         let is_own = |it: &LeaseReceipt| {
             it.cluster == client.cluster()
                 && it.address.as_str() == queue.address
-                && it.group.as_str() == GROUP
+                && it.group.as_str() == queue.group
         };
         let receipt = handle.parse().ok().filter(is_own).ok_or_else(|| {
             error::RECEIPT.because(format!(

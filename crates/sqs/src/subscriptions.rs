@@ -154,7 +154,7 @@ impl Call<'_> {
         }
         let queue_arn = self.parameters.text("Endpoint")?.unwrap_or_default();
         let queue = names::name_in_arn(queue_arn).filter(|_| queue_arn.len() <= 160);
-        let queue = queue.filter(|name| self.tenant.address_of(Sqs, name).is_ok());
+        let queue = queue.filter(|name| names::address_of("a", Sqs, name).is_some());
         let queue = queue.ok_or_else(|| bad("SQS endpoint ARN"))?;
         if names::is_fifo(queue) && !topic.is_fifo {
             return Err(bad(
@@ -164,10 +164,13 @@ impl Call<'_> {
         let reason = "Attributes Reason: ";
         let changes = checked(queue, self.parameters.text_map("Attributes")?);
         let changes = changes.map_err(|why| bad(format!("{reason}{why}")))?;
+        let prefix = self.prefix_of_queue(queue_arn, queue).await?;
+        let place = prefix.as_ref().map_or(queue.to_owned(), |prefix| format!("{prefix} {queue}"));
         // Two requests for one queue make the same group, also a retry after half of the steps.
         let new = Subscription {
-            id: uuid_of(&format!("{} {queue}", topic.address)),
+            id: uuid_of(&format!("{} {place}", topic.address)),
             queue_arn: queue_arn.to_owned(),
+            prefix,
             endpoint: format!("{:.100}", self.endpoint),
             principal: self.tenant.principal().to_owned(),
             ..Subscription::default()
@@ -193,6 +196,10 @@ impl Call<'_> {
                 }
                 // An operator may have removed its group.
                 self.keep_messages(&topic, &old.group()).await?;
+                if old.prefix.is_some() {
+                    // Only the signer of the definition forwards, and it may have a new key.
+                    self.tenant.change(Sns, &topic.name, |_| Ok(())).await?;
+                }
             }
         }
         Ok(json!({"SubscriptionArn": arn}))
@@ -212,8 +219,7 @@ impl Call<'_> {
         let is_new = topic.definition.subscriptions.iter().all(|it| it.id != id);
         let given = changes.remove(FILTER);
         subscription.attributes.extend(changes.clone());
-        let targets = [Some(subscription.queue().to_owned()), subscription.dead_letter_queue()];
-        tenant.check_targets(None, Vec::from_iter(targets.into_iter().flatten())).await?;
+        tenant.check_targets(None, subscription.targets()).await?;
         let filter = match (given, &subscription.filter) {
             (Some(policy), _) => {
                 Some(self.store_policy(topic, &subscription, policy, reason).await?)

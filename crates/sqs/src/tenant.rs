@@ -17,10 +17,11 @@ use tokio::{
 use crate::{
     definition::Definition,
     error::{self, Result, no_queue},
+    group_queue::GroupQueue,
     names::{self, Service},
 };
 
-/// The group that SQS clients receive as.
+/// The group that SQS clients receive as, unless their queue stands for another.
 pub(crate) const GROUP: &str = "default";
 /// Longest wait for the cluster. SDKs give a request a minute, and a long poll needs 20 s of that.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
@@ -38,13 +39,15 @@ const FORWARDING_TIME_MAX: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub struct Tenant {
     pub(crate) prefix: String,
+    /// The queues that are no addresses below the prefix, by name.
+    group_queues: BTreeMap<String, GroupQueue>,
     options: Options,
     pub(crate) client: SwarmMq,
     pub(crate) producer: Producer,
     /// The connections for pulls, each with the number that it can still take.
     pulling: tokio::sync::Mutex<Vec<(SwarmMq, Arc<Semaphore>)>>,
-    /// By address.
-    resources: Mutex<BTreeMap<String, Arc<Resource>>>,
+    /// By service and name.
+    resources: Mutex<BTreeMap<(Service, String), Arc<Resource>>>,
     /// Gets what it reads of queues and topics whose messages are to be forwarded.
     pub(crate) sources: Mutex<Option<mpsc::UnboundedSender<Arc<Resource>>>>,
     /// One permit, for the thread that applies its filter policies.
@@ -66,6 +69,8 @@ pub(crate) struct Resource {
     pub(crate) service: Service,
     pub(crate) name: String,
     pub(crate) address: String,
+    /// The group that a queue receives as.
+    pub(crate) group: String,
     pub(crate) is_fifo: bool,
     pub(crate) definition: Definition,
     /// Who has signed the definition.
@@ -81,10 +86,24 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Tenant {
-    /// Connects as the principal of `options`. The queue `NAME` is the address `PREFIX.NAME`.
+    /// Connects as the principal of `options`. The queue `NAME` is the address `PREFIX.NAME`,
+    /// unless `queues` has that name.
     ///
     /// Fails like [`SwarmMq::connect`], and with [`Error::Name`] if `prefix` is no address.
-    pub async fn connect(options: Options, prefix: &str) -> std::result::Result<Arc<Self>, Error> {
+    pub async fn connect(
+        options: Options,
+        prefix: &str,
+        queues: &[GroupQueue],
+    ) -> std::result::Result<Arc<Self>, Error> {
+        let mut group_queues = BTreeMap::new();
+        for queue in queues {
+            if group_queues.insert(queue.name.clone(), queue.clone()).is_some() {
+                return Err(Error::Configuration(format!(
+                    "the queue {} is given twice",
+                    queue.name
+                )));
+            }
+        }
         let longest = names::address_of(prefix, Service::Sns, &("x".repeat(200) + ".fifo"));
         Address::parse(&names::filters_of(&longest.expect("a valid name")))
             .map_err(|error| Error::Name { given: prefix.to_owned(), error })?;
@@ -100,6 +119,7 @@ impl Tenant {
         let (resources, sources, long_polls, buffered) = Default::default();
         Ok(Arc::new(Self {
             prefix: prefix.to_owned(),
+            group_queues,
             options,
             client,
             producer,
@@ -121,7 +141,15 @@ impl Tenant {
         self.options.keyring.principal()
     }
 
+    pub(crate) fn group_queue(&self, name: &str) -> Option<&GroupQueue> {
+        self.group_queues.get(name)
+    }
+
+    /// The address of a queue or topic, to send to it or to change it.
     pub(crate) fn address_of(&self, service: Service, name: &str) -> Result<String> {
+        if let Some(queue) = self.group_queue(name).filter(|_| service == Service::Sqs) {
+            return Err(queue.only_receives());
+        }
         names::address_of(&self.prefix, service, name).ok_or_else(no_queue)
     }
 
@@ -136,7 +164,11 @@ impl Tenant {
                 names.extend(arn.rsplit_once(':').map(|(_, name)| name.to_owned()));
             }
         }
+        if service == Service::Sqs {
+            names.extend(self.group_queues.keys().cloned());
+        }
         names.sort();
+        names.dedup();
         Ok(names)
     }
 
@@ -155,7 +187,7 @@ impl Tenant {
 
     /// The queue or topic as it was up to a second ago.
     pub(crate) async fn cached(&self, service: Service, name: &str) -> Result<Arc<Resource>> {
-        let known = lock(&self.resources).get(&self.address_of(service, name)?).cloned();
+        let known = lock(&self.resources).get(&(service, name.to_owned())).cloned();
         match known.filter(|it| it.read_at.elapsed() < CACHE_TIME) {
             Some(resource) => Ok(resource),
             None => Box::pin(self.read(service, name)).await,
@@ -164,10 +196,13 @@ impl Tenant {
 
     /// The queue or topic as it is now.
     pub(crate) async fn read(&self, service: Service, name: &str) -> Result<Arc<Resource>> {
+        if let Some(queue) = self.group_queue(name).filter(|_| service == Service::Sqs) {
+            return Box::pin(self.read_group_queue(queue)).await;
+        }
         let (address, read_at) = (self.address_of(service, name)?, Instant::now());
         let found = self.client.metadata_with_writer(&address).await;
         let (Metadata { version, content }, writer) =
-            found.inspect_err(|_| self.forget(&address))?;
+            found.inspect_err(|_| self.forget(service, name))?;
         let definition = match content.is_empty() {
             true => Definition::default(),
             false => serde_json::from_slice(&content).map_err(|_| {
@@ -186,6 +221,7 @@ impl Tenant {
             service,
             name,
             address,
+            group: GROUP.to_owned(),
             is_fifo,
             definition,
             writer,
@@ -197,16 +233,44 @@ impl Tenant {
         {
             let _is_stopping = sources.send(Arc::clone(&resource)).is_err();
         }
-        let mut all = lock(&self.resources);
-        // A slow read must not undo what a later one has seen.
-        if all.get(&resource.address).is_none_or(|known| known.read_at <= read_at) {
-            all.insert(resource.address.clone(), Arc::clone(&resource));
-        }
-        Ok(resource)
+        Ok(self.remember(resource))
     }
 
-    fn forget(&self, address: &str) {
-        lock(&self.resources).remove(address);
+    /// It has the default attributes: the metadata of its address is another team's.
+    async fn read_group_queue(&self, queue: &GroupQueue) -> Result<Arc<Resource>> {
+        let read_at = Instant::now();
+        let (address, is_fifo) = (queue.address.as_str(), names::is_fifo(&queue.name));
+        // Unlike its counts, this shows that the address exists while a shard is away.
+        self.client.metadata(address).await?;
+        if is_fifo && self.client.address_info(address).await?.order != Order::Key {
+            let why = format!("{address} lacks the order key, so no FIFO queue can stand for it.");
+            return Err(error::PARAMETER.because(why));
+        }
+        Ok(self.remember(Arc::new(Resource {
+            service: Service::Sqs,
+            name: queue.name.clone(),
+            address: queue.address.to_string(),
+            group: queue.group.to_string(),
+            is_fifo,
+            definition: Definition::default(),
+            writer: None,
+            version: 0,
+            read_at,
+        })))
+    }
+
+    fn remember(&self, resource: Arc<Resource>) -> Arc<Resource> {
+        let key = (resource.service, resource.name.clone());
+        let mut all = lock(&self.resources);
+        // A slow read must not undo what a later one has seen.
+        if all.get(&key).is_none_or(|known| known.read_at <= resource.read_at) {
+            all.insert(key, Arc::clone(&resource));
+        }
+        resource
+    }
+
+    fn forget(&self, service: Service, name: &str) {
+        lock(&self.resources).remove(&(service, name.to_owned()));
     }
 
     /// Frees what is kept for queues that nobody uses.
@@ -218,7 +282,7 @@ impl Tenant {
     /// Removes an address with all that it has.
     pub(crate) async fn remove(&self, address: &str) -> Result<()> {
         let removed = self.client.remove_address(address)?.execute().await;
-        self.forget(address);
+        lock(&self.resources).retain(|_, it| it.address != address);
         Ok(removed.map(drop)?)
     }
 
@@ -231,36 +295,15 @@ impl Tenant {
         }
     }
 
-    /// Fails unless `writer`, or else this principal, administrates each of these queues. Front
-    /// ends forward with their own keys, so a definition must not lead them elsewhere (promise P4).
-    pub(crate) async fn check_targets(
-        &self,
-        writer: Option<&PublicKey>,
-        queues: impl IntoIterator<Item = String>,
-    ) -> Result<()> {
-        let keys = self.client.keys().await?;
-        let writer = writer.copied().unwrap_or_else(|| keys.keyring().private_key().public());
-        for name in queues {
-            let address = self.address_of(Service::Sqs, &name)?;
-            if !keys.is_administrator(&writer, &address) {
-                let why =
-                    format!("Messages go on to {address}, so this needs the rule admin for it.");
-                return Err(error::DENIED.because(why));
-            }
-        }
-        Ok(())
-    }
-
     /// Stores a definition in the place of that of `old`. Returns false if it has changed since.
     pub(crate) async fn write(&self, old: &Resource, definition: &Definition) -> Result<bool> {
+        let address = self.address_of(old.service, &old.name)?;
         let targets = Vec::from_iter(definition.targets());
         self.check_targets(None, targets.clone()).await?;
         let content = serde_json::to_vec(definition).expect("its keys are texts").into();
-        let written = self
-            .client
-            .set_metadata(&old.address, Metadata { version: old.version, content })
-            .await;
-        self.forget(&old.address);
+        let written =
+            self.client.set_metadata(&address, Metadata { version: old.version, content }).await;
+        self.forget(old.service, &old.name);
         if !targets.is_empty() && matches!(written, Ok(true)) {
             // That starts the forwarding. After an error, its next use or the next search does.
             let _is_postponed = self.read(old.service, &old.name).await.is_err();

@@ -132,6 +132,39 @@ def signatures_and_tls_keep_tenants_apart():
         assert b"AccessDenied" in subprocess.check_output(["curl", "-s", "-H", header, OPEN])
 
 
+def teams_meet_through_a_topic_and_a_group():
+    keys = pathlib.Path("teams.toml")
+    keys.touch(0o600)
+    for name in ["sales", "web"]:
+        swarmmq(f"access add {name} --allow use:{name} --allow admin:{name} --out {name}.keyring")
+        entry = f'[keys.{name}]\nsecret = "{name * 8}"\nkeyring = "{name}.keyring"\nprefix = "{name}"\n'
+        keys.write_text(keys.read_text() + entry)
+    keys.write_text(keys.read_text() + 'queues = ["paid=sales.paid@web"]\n')
+    process = front_end(9340, "--credentials teams.toml")
+
+    def as_team(name, service):
+        return client("http://localhost:9340", service, aws_access_key_id=name, aws_secret_access_key=name * 8)
+
+    sales, web = as_team("sales", "sns"), as_team("web", "sqs")
+    topic = sales.create_topic(Name="sold")["TopicArn"]
+    arn = attribute(web, web.create_queue(QueueName="mails")["QueueUrl"], "QueueArn")
+    subscription = dict(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes={"RawMessageDelivery": "true"})
+    assert refusal(sales.subscribe, **subscription) == ("AuthorizationError", 403)
+    swarmmq("access allow sales publish:web.mails")
+    sales.subscribe(**subscription)
+    sales.publish(TopicArn=topic, Message="one")
+    assert receive(web, "mails", WaitTimeSeconds=20)[0]["Body"] == "one"
+
+    swarmmq("group create sales.paid default")
+    swarmmq("access allow web use:sales.paid@web")
+    url = web.create_queue(QueueName="paid")["QueueUrl"]
+    swarmmq("send sales.paid two")
+    assert receive(web, url, WaitTimeSeconds=20)[0]["Body"] == "two"
+    assert refusal(web.purge_queue, QueueUrl=url)[1] == 403
+    process.terminate()
+    process.wait()
+
+
 def forged_uploads_stop_only_large_requests_of_their_tenant():
     front_end(9329, "--credentials keys.toml")
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -500,6 +533,7 @@ CHECKS = [
     shards_can_be_added,
     native_clients_see_the_same_messages,
     signatures_and_tls_keep_tenants_apart,
+    teams_meet_through_a_topic_and_a_group,
     forged_uploads_stop_only_large_requests_of_their_tenant,
     a_disabled_tenant_is_refused_and_stops_no_other,
     keys_and_certificates_follow_their_files,

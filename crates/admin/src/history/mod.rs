@@ -24,7 +24,7 @@ pub use self::{
     },
     flows::{Flow, Flows},
     measurement::{GroupMeasurement, LinkMeasurement, Measurement},
-    query::{Cursor, Filter, Page, Query},
+    query::{Cursor, Filter, OWN_MESSAGES_ONLY, Page, Query},
     text::{path_text, time_text, trial_text},
     timeline::{Line, timeline},
     view::{FULL_VIEW_PAUSE, PastView, RouteInUse, View, ViewChange, views_at},

@@ -45,6 +45,15 @@ impl Filter {
         }
     }
 
+    /// Whether it asks only what became of one message, or what was deleted in one address. That
+    /// needs no rule for the whole cluster.
+    pub fn follows_messages(&self) -> bool {
+        let names_message = self.message.is_some() || self.position.is_some();
+        let is_step = |kind: &Kind| matches!(kind, Kind::Trace | Kind::Sample);
+        names_message && self.kinds.iter().all(is_step)
+            || self.address.is_some() && self.kinds == [Kind::Deleted]
+    }
+
     /// Whether events of `space` can match.
     pub fn reads(&self, space: Space) -> bool {
         self.kinds == [Kind::Gap] || self.kinds.iter().any(|kind| kind.space() == space)
@@ -79,7 +88,7 @@ fn is_about_node(body: &Body, node: NodeId) -> bool {
 
 fn is_about_address(body: &Body, wanted: &str) -> bool {
     let names = |text: &str| {
-        text.split([' ', ':'])
+        text.split([' ', ':', '@'])
             .any(|word| word == wanted || word.strip_suffix(".dlq") == Some(wanted))
     };
     match body {
@@ -124,6 +133,10 @@ view! {
         pub cursor: Cursor,
     }
 }
+
+/// The warning of a [`Page`] for a principal that may not observe the whole cluster.
+pub const OWN_MESSAGES_ONLY: &str =
+    "without the rule observe:*, this shows only messages that the principal has sent or may read";
 
 view! {
     /// Events in the order in which they reached the node.

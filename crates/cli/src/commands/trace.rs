@@ -160,6 +160,11 @@ async fn acceptance(history: &mut History, leader: NodeId, trace: &Trace) -> Out
             "from its producer; this node led the shard, so no path was needed",
             json!({ "path": [gateway.0] }),
         ));
+    } else if history.has_only_own_messages() {
+        let why = "the path needs the rule observe:*";
+        let text = format!("to the leader, node {}: {why}", leader.0);
+        steps.push(step(Some(gateway), "accepted", "from its producer", json!({})));
+        steps.push(step(Some(gateway), "forwarded", &text, json!({ "path": null, "why": why })));
     } else {
         let (views, _) = history.views(time).await?;
         let routes = views

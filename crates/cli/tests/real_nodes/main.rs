@@ -68,6 +68,7 @@ mod shares;
 mod soak;
 mod spans;
 mod sqs_rules;
+mod teams;
 mod tls;
 mod upgrading;
 mod workers;

@@ -51,7 +51,7 @@ const SEQUENCE_BASE: u64 = 10_u64.pow(19);
 /// What a caller was told.
 pub enum Reply {
     Done(Value),
-    /// Status 400, with this text.
+    /// Status 400 or 403, with this text.
     Refused(String),
     /// No front end took the request.
     Unsent,
@@ -145,7 +145,7 @@ pub fn call(endpoint: &str, queue: &str, action: &str, mut parameters: Value) ->
     let Some((head, body)) = response.split_once("\r\n\r\n") else { return Reply::Unknown };
     match &head[9..12] {
         "200" => Reply::Done(serde_json::from_str(body).unwrap_or_default()),
-        "400" => Reply::Refused(body.to_owned()),
+        "400" | "403" => Reply::Refused(body.to_owned()),
         "500" | "503" => Reply::Unknown,
         _ => panic!("{action}: {response}"),
     }

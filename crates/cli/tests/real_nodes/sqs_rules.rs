@@ -15,10 +15,10 @@ use crate::{
 };
 
 /// Calls one front end.
-struct Sdk(String);
+pub struct Sdk(pub String);
 
 impl Sdk {
-    fn done(&self, queue: &str, action: &str, parameters: Value) -> Value {
+    pub fn done(&self, queue: &str, action: &str, parameters: Value) -> Value {
         match call(&self.0, queue, action, parameters) {
             Reply::Done(result) => result,
             Reply::Refused(why) => panic!("{action}: {why}"),
@@ -26,14 +26,14 @@ impl Sdk {
         }
     }
 
-    fn refusal(&self, queue: &str, action: &str, parameters: Value) -> String {
+    pub fn refusal(&self, queue: &str, action: &str, parameters: Value) -> String {
         let Reply::Refused(why) = call(&self.0, queue, action, parameters) else {
             panic!("{action} is not refused");
         };
         why
     }
 
-    fn create(&self, queue: &str, attributes: Value) {
+    pub fn create(&self, queue: &str, attributes: Value) {
         self.done(queue, "CreateQueue", json!({"QueueName": queue, "Attributes": attributes}));
     }
 
@@ -46,7 +46,7 @@ impl Sdk {
     }
 
     /// Receives and deletes one message, and returns its body.
-    fn take(&self, queue: &str) -> String {
+    pub fn take(&self, queue: &str) -> String {
         let message = self.receive(queue, 600);
         self.done(queue, "DeleteMessage", json!({"ReceiptHandle": message["ReceiptHandle"]}));
         message["Body"].as_str().unwrap().to_owned()

@@ -89,6 +89,7 @@ impl Request {
                 | AdminRequest::GroupRemove { dry_run, .. } => !dry_run,
                 AdminRequest::AddressMatch { .. }
                 | AdminRequest::OwnSettingsList { .. }
+                | AdminRequest::GroupsOfPrincipal { .. }
                 | AdminRequest::MetadataGet { .. }
                 | AdminRequest::Watch(_)
                 | AdminRequest::Export(_)

@@ -6,22 +6,25 @@
 //!
 //! Rules limit what a node accepts. The keys that follow from them are in `keys`.
 
+use std::collections::BTreeSet;
+
 use swarmmq_admin::message::MessageState;
 use swarmmq_admin::{
     access::{Quota, Verb},
-    dead_letter::DeadLetterRequest,
+    dead_letter::{DeadLetterFilter, DeadLetterRequest},
     frame::{Admin, Frame},
     group::{DeathReport, GroupRequest},
     message::{MessageQuery, MessageRef},
     request::AdminRequest,
     roster::Member,
 };
+use swarmmq_catalog::Catalog;
 use swarmmq_protocol::{
     envelope::Batch,
     error::Code,
     frame::{Pull, Refused, Subscribe},
     handshake::{Candidates, TaskId},
-    id::{Address, ProducerId},
+    id::{Address, GroupName, ProducerId},
     key_pair::PublicKey,
     limits::PUBLISH_WINDOW_BYTES,
     mac,
@@ -37,7 +40,7 @@ use crate::{
         audit::{Audited, Seen},
         io::ConnectionId,
     },
-    rights::{Denied, Rights},
+    rights::{Denied, LEASING, Rights},
 };
 
 /// Verb in the audit log where a rule with any verb would have been enough.
@@ -55,7 +58,44 @@ enum Need<'a> {
     Somewhere(Verb),
     /// `admin` for this address, or `consume` for its dead-letter queue.
     DeadLetters(&'a Address),
+    /// These verbs in a group that is open to the principal.
+    InGroup(&'static [Verb], &'a Address, &'a GroupName),
     Nothing,
+}
+
+impl Need<'_> {
+    fn check(self, catalog: &Catalog, rules: Rights<'_>) -> Result<(), Denied> {
+        let denied = match self {
+            Self::Nothing => None,
+            Self::InGroup(verbs, address, group) => {
+                rules.check_group(catalog, verbs, address, group).err()
+            }
+            Self::Rule(verb, address) => {
+                (!rules.allows(verb, address)).then(|| Denied::rule(verb, address))
+            }
+            Self::Observe(address) => {
+                (!rules.observes(address)).then(|| Denied::rule(Verb::Observe, address))
+            }
+            Self::Somewhere(verb) => (!rules.rules.have(verb)).then(|| Denied::rule(verb, None)),
+            Self::DeadLetters(address) => {
+                let dead = address.dead_letter();
+                let consumes =
+                    dead.is_some_and(|dead| rules.allows(Verb::Consume, Some(dead.as_str())));
+                let is_allowed = consumes || rules.allows(Verb::Admin, Some(address.as_str()));
+                (!is_allowed).then(|| Denied::rule(Verb::Admin, Some(address.as_str())))
+            }
+            Self::Any(address) => (!rules.touch(address))
+                .then(|| Denied { verb: ANY_VERB, ..Denied::rule(Verb::Admin, Some(address)) }),
+        };
+        denied.map_or(Ok(()), Err)
+    }
+}
+
+/// What the subscriptions of this node were last checked against.
+#[derive(Debug, Default)]
+pub(super) struct Enforced {
+    roster_version: u64,
+    closed_at: u64,
 }
 
 #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
@@ -97,9 +137,11 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
             Need::DeadLetters(address)
         }
         AdminRequest::MessageList(query) => need_of_list(query),
-        AdminRequest::ConsumerDied(DeathReport { address, .. }) => {
-            Need::Rule(Verb::Settle, Some(address.as_str()))
+        AdminRequest::ConsumerDied(DeathReport { address, group, .. }) => {
+            Need::InGroup(&[Verb::Settle], address, group)
         }
+        // The response has only the messages that the client has sent or may read.
+        AdminRequest::History(query) if query.filter.follows_messages() => Need::Nothing,
         AdminRequest::DeadLetters(request) => admin_of(request.about().0),
         // A lease can delay the changes below its wildcard, so a reader gets none.
         AdminRequest::Watch(watch) => Need::Rule(Verb::Publish, Some(watch.wildcard.as_str())),
@@ -137,6 +179,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::RecoveryPlan { .. }
         | AdminRequest::Recover { .. }
         | AdminRequest::ChooseGeneration
+        | AdminRequest::GroupsOfPrincipal { .. }
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
     }
 }
@@ -145,6 +188,29 @@ fn need_of_list(query: &MessageQuery) -> Need<'_> {
     match query.state {
         MessageState::DeadLetter => Need::DeadLetters(&query.address),
         _ => Need::Rule(Verb::Consume, Some(query.address.as_str())),
+    }
+}
+
+/// Checks the group that a request names, if the request needs no verb in it.
+fn check_named_group(
+    catalog: &Catalog,
+    rights: Rights<'_>,
+    request: &AdminRequest,
+) -> Result<(), Denied> {
+    match request {
+        // Its creator chooses where a group starts, and when it ends.
+        AdminRequest::Group(GroupRequest::Create { address, group, .. })
+            if !rights.allows(Verb::Admin, Some(address.as_str())) =>
+        {
+            rights.check_open(catalog, address, group)
+        }
+        AdminRequest::MessageList(MessageQuery { address, group: Some(group), .. })
+        | AdminRequest::DeadLetters(DeadLetterRequest::List {
+            address,
+            filter: DeadLetterFilter { group: Some(group), .. },
+            ..
+        }) => rights.check_reading(catalog, address, group),
+        _ => Ok(()),
     }
 }
 
@@ -283,9 +349,27 @@ impl Clients {
         self.rules_of(cx, connection).is_none_or(|rules| rules.allows(Verb::Publish, Some(address)))
     }
 
-    /// Whether `connection` may lease messages of `address`, by a subscription or a pull.
-    pub(super) fn may_lease(&self, cx: &Context, connection: ConnectionId, address: &str) -> bool {
-        self.rules_of(cx, connection).is_none_or(|rules| rules.lacks_to_lease(address).is_none())
+    /// Checks that `connection` may lease messages in a group, by a subscription or a pull.
+    pub(super) fn check_lease(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        address: &Address,
+        group: &GroupName,
+    ) -> Result<(), Denied> {
+        let Some(rules) = self.rules_of(cx, connection) else { return Ok(()) };
+        rules.check_group(cx.shards.catalog(), LEASING, address, group)
+    }
+
+    /// The groups whose messages a peek at `address` may return. `None`: all messages.
+    pub(super) fn peekable_groups(
+        &self,
+        cx: &Context,
+        connection: ConnectionId,
+        address: &Address,
+    ) -> Option<BTreeSet<GroupName>> {
+        let rules = self.rules_of(cx, connection).filter(|_| address.is_dead_letter())?;
+        rules.readable_letters(cx.shards.catalog(), &address.base())
     }
 
     /// Checks a frame against the rules of its connection. A publish is checked message by message
@@ -321,13 +405,11 @@ impl Clients {
                     Need::Somewhere(Verb::Publish)
                 }
             }
-            Frame::Subscribe(Subscribe { address, .. }) | Frame::Pull(Pull { address, .. }) => {
-                let lacking = rules.lacks_to_lease(address.as_str());
-                lacking.map_or(Need::Nothing, |verb| Need::Rule(verb, Some(address.as_str())))
-            }
+            Frame::Subscribe(Subscribe { address, group, .. })
+            | Frame::Pull(Pull { address, group, .. }) => Need::InGroup(LEASING, address, group),
             Frame::Peek(peek) => Need::Rule(Verb::Consume, Some(peek.address.as_str())),
             Frame::SettleReceipt(frame) => {
-                Need::Rule(Verb::Settle, Some(frame.receipt.address.as_str()))
+                Need::InGroup(&[Verb::Settle], &frame.receipt.address, &frame.receipt.group)
             }
             // A producer may take back its own messages.
             Frame::Admin(Admin(AdminRequest::MessageCancel(MessageRef {
@@ -341,28 +423,12 @@ impl Clients {
             // Settlements too: a subscription ends with the rules that it needs.
             _ => Need::Nothing,
         };
-        let denied = match need {
-            Need::Nothing => None,
-            Need::Rule(verb, address) => {
-                (!rules.allows(verb, address)).then(|| Denied::rule(verb, address))
-            }
-            Need::Observe(address) => {
-                let is_allowed =
-                    [Verb::Observe, Verb::Admin].iter().any(|verb| rules.allows(*verb, address));
-                (!is_allowed).then(|| Denied::rule(Verb::Observe, address))
-            }
-            Need::Somewhere(verb) => (!rules.rules.have(verb)).then(|| Denied::rule(verb, None)),
-            Need::DeadLetters(address) => {
-                let dead = address.dead_letter();
-                let consumes =
-                    dead.is_some_and(|dead| rules.allows(Verb::Consume, Some(dead.as_str())));
-                let is_allowed = consumes || rules.allows(Verb::Admin, Some(address.as_str()));
-                (!is_allowed).then(|| Denied::rule(Verb::Admin, Some(address.as_str())))
-            }
-            Need::Any(address) => (!rules.touch(address))
-                .then(|| Denied { verb: ANY_VERB, ..Denied::rule(Verb::Admin, Some(address)) }),
-        };
-        denied.map_or(Ok(()), Err)
+        let catalog = cx.shards.catalog();
+        need.check(catalog, rules)?;
+        match frame {
+            Frame::Admin(Admin(request)) => check_named_group(catalog, rules, request),
+            _ => Ok(()),
+        }
     }
 
     /// Tells a client that its request is not allowed, and adds the refusal to the audit log.
@@ -402,11 +468,16 @@ impl Clients {
 
     /// Enforces changed rules and replaced keys on open connections.
     ///
-    /// Disabling or removing a principal closes its connections. Removing a rule ends only the
-    /// subscriptions that needed it.
+    /// Disabling or removing a principal closes its connections. A change of rules ends only the
+    /// subscriptions that it forbids.
     pub(crate) fn enforce_access(&mut self, cx: &mut Context) {
         let (mut ended, mut unsubscribed) = (Vec::new(), Vec::new());
-        let has_new_rules = self.principals.take_new_rules(&cx.shards);
+        let roster_version = cx.roster().version();
+        let closed_at = cx.shards.catalog().closed_groups.closed_at();
+        let before = std::mem::replace(&mut self.enforced, Enforced { roster_version, closed_at });
+        // The rule of one principal can close a group to all others.
+        let has_new_rules = before.roster_version != roster_version;
+        let has_closed_group = before.closed_at != closed_at;
         for (id, state) in &self.connections {
             let proven = state.identity.as_ref().zip(state.key.as_ref()).filter(|_| !state.closing);
             let Some((identity, key)) = proven else { continue };
@@ -414,16 +485,22 @@ impl Clients {
                 ended.push((*id, Code::Unauthenticated, why));
                 continue;
             }
-            let Some(name) = identity.name() else { continue };
             // Any principal can change the catalog, which must not cost a walk over these.
-            let doubtful = has_new_rules.contains(name).then(|| state.subscriptions.values());
-            let doubtful = doubtful.into_iter().flatten();
-            let consumes = doubtful.filter_map(|id| Some((*id, self.address_of(*id)?)));
-            unsubscribed.extend(consumes.filter_map(|(id, address)| {
-                let verb =
-                    Rights::of_principal(cx.shards.catalog(), name).lacks_to_lease(address)?.text();
-                Some((id, format!("principal {name} may no longer {verb} {address}")))
-            }));
+            let Some(name) = identity.name().filter(|_| has_new_rules || has_closed_group) else {
+                continue;
+            };
+            for subscription in state.subscriptions.values() {
+                let Some(subscriber) = self.subscribers.get(subscription) else { continue };
+                let (address, group, _) = subscriber.of();
+                // A new group matters only to those who get the dead letters of all groups.
+                if (has_new_rules || address.is_dead_letter())
+                    && let Err(denied) = self.check_lease(cx, *id, address, group)
+                {
+                    let Denied { verb, address, why, .. } = denied;
+                    let why = format!("principal {name} may no longer {verb} {address}: {why}");
+                    unsubscribed.push((*subscription, why));
+                }
+            }
         }
         for (id, why) in unsubscribed {
             self.end_subscription(cx, id, Code::NotAllowed, &why);

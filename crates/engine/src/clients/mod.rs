@@ -64,6 +64,7 @@ pub(crate) struct Clients {
     key_watchers: keys::KeyWatchers,
     /// Index of the cluster shard up to which changes of principals have been enforced.
     access_seen: u64,
+    enforced: access::Enforced,
     /// Latest removal for which subscriptions were checked.
     removals_seen: u64,
     /// Connections with bytes to send.

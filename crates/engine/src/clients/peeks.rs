@@ -33,7 +33,7 @@ const WAITING_MAX: usize = 4096;
 struct Line {
     /// What those under way have taken.
     bytes: u64,
-    waiting: VecDeque<(PeekRequest, ShardIndex, Peek)>,
+    waiting: VecDeque<(PeekRequest, ShardIndex, ShardRequest)>,
 }
 
 /// All peeks at this node.
@@ -53,9 +53,9 @@ impl Peeks {
             .min_by_key(|line| line.bytes)
             .filter(|line| Share { max, used, own: Some(line.bytes) }.has_capacity())
         {
-            let (of, shard, frame) = line.waiting.pop_front().expect("one waits");
+            let (of, shard, peek) = line.waiting.pop_front().expect("one waits");
             (line.bytes, used) = (line.bytes + of.bytes, used + of.bytes);
-            cx.actions.request(shard, ShardRequest::Peek(frame), Purpose::Peek(of));
+            cx.actions.request(shard, peek, Purpose::Peek(of));
         }
     }
 
@@ -96,6 +96,7 @@ impl Clients {
                 return self.fail(connection, request, Code::PositionGone, positions::GONE);
             }
         }
+        let groups = self.peekable_groups(cx, connection, &frame.address);
         let owner = self.name_of(connection).map(Owner::named).unwrap_or_default();
         let state = self.connections.get_mut(&connection).expect("it sent this frame");
         let line = self.peeks.lines.entry(owner).or_default();
@@ -108,7 +109,11 @@ impl Clients {
         let longest =
             entry.map_or(0, |it| sealed_bytes_max(it.settings.message_bytes_max as usize));
         let bytes = (longest as u64).max(PEEK_BYTES_MAX.into());
-        line.waiting.push_back((PeekRequest { connection, request, owner, bytes }, shard, frame));
+        let peek = match groups {
+            None => ShardRequest::Peek(frame),
+            Some(groups) => ShardRequest::PeekLetters { frame, groups },
+        };
+        line.waiting.push_back((PeekRequest { connection, request, owner, bytes }, shard, peek));
         self.peeks.start(cx);
     }
 

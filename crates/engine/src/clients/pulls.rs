@@ -392,7 +392,8 @@ impl Clients {
     /// Takes the next step of a pull whose responses are all there.
     fn advance_pull(&mut self, cx: &mut Context, id: u64) {
         let pull = &self.pulls.open[&id];
-        let may = self.may_lease(cx, pull.connection, pull.frame.address.as_str());
+        let may =
+            self.check_lease(cx, pull.connection, &pull.frame.address, &pull.frame.group).is_ok();
         let pull = self.pulls.open.get_mut(&id).expect("found above");
         pull.offers.retain(|(_, offer)| offer.messages > 0);
         if !may {
@@ -448,7 +449,7 @@ impl Clients {
                     code == Code::NoSuchGroup && addresses.contains_key(&frame.address.base());
                 (Outcome::Failed, why_gone(&frame.address, &frame.group, has_address))
             }
-            Code::NotAllowed => (outcome, (code, "a rule that the pull needs was removed".into())),
+            Code::NotAllowed => (outcome, (code, "the rules no longer allow this pull".into())),
             Code::Limit => (outcome, (code, AT_LIMIT.into())),
             Code::Corrupt => (outcome, (code, "the next message is damaged on disk".into())),
             _ => (outcome, (code, "a shard of the address does not serve now".into())),

@@ -11,7 +11,7 @@ use std::{
 };
 
 use swarmmq_admin::{
-    access::{Quota, Quotas, Rules},
+    access::{Quota, Quotas},
     status::{Problem, ProblemKind},
 };
 use swarmmq_protocol::{
@@ -130,8 +130,6 @@ struct Consumption {
     rates: [u64; 2],
     delayed: VecDeque<Delayed>,
     delayed_bytes: usize,
-    /// The rules that its subscriptions were last checked against.
-    rules: Option<Rules>,
 }
 
 impl Consumption {
@@ -175,18 +173,6 @@ impl PrincipalUsage {
     /// Whether one of them can give way to a new one of `task`.
     pub(crate) fn has_spare(&self, name: &PrincipalName, task: TaskId) -> bool {
         self.principals.get(name).is_some_and(|usage| usage.connections.spare(task).is_some())
-    }
-
-    /// The principals whose rules may differ from those at the previous call.
-    pub(super) fn take_new_rules(&mut self, shards: &Shards) -> BTreeSet<PrincipalName> {
-        let changed = self.principals.iter_mut().filter_map(|(name, usage)| {
-            let rules = shards.catalog().access.principals.get(name).map(|it| &it.rules);
-            (usage.rules.as_ref() != rules).then(|| {
-                usage.rules = rules.cloned();
-                name.clone()
-            })
-        });
-        changed.collect()
     }
 }
 

@@ -87,6 +87,12 @@ pub(crate) struct History {
     catalog: Option<(Members, ClusterSettings)>,
 }
 
+/// The rights of a client that may not read the whole history.
+fn restricted_rights<'a>(cx: &'a Context, client: &'a Client) -> Option<rights::Rights<'a>> {
+    let rights = rights::Rights::of_client(cx.shards.catalog(), &client.identity);
+    rights.filter(|rights| !rights.observes(None))
+}
+
 impl History {
     pub(crate) fn new(config: &Config, now: Now) -> Self {
         let mut recorder = Recorder::new(config, now);
@@ -322,7 +328,7 @@ impl History {
 
     /// Passes the query of a client to the journal.
     pub(crate) fn query(&mut self, cx: &mut Context, client: Client, mut query: Box<Query>) {
-        if self.queries.len() >= QUERIES_MAX {
+        if !self.has_capacity_for(cx, &client) {
             return cx.actions.fail(
                 &client,
                 Code::Busy,
@@ -336,6 +342,16 @@ impl History {
         let number = cx.numbers.next();
         self.queries.insert(number, (client, cx.now.monotonic, withheld));
         self.commands.push(Command::Query(number, query));
+    }
+
+    /// Principals that only trace their messages have one query at a time, and leave half of the
+    /// capacity to operators (promise P4).
+    fn has_capacity_for(&self, cx: &Context, client: &Client) -> bool {
+        if restricted_rights(cx, client).is_none() {
+            return self.queries.len() < QUERIES_MAX;
+        }
+        let mut names = self.queries.values().map(|(other, ..)| other.identity.name());
+        self.queries.len() < QUERIES_MAX / 2 && names.all(|name| name != client.identity.name())
     }
 
     pub(crate) fn save_overrides(&mut self, overrides: Vec<Override>) {
@@ -402,6 +418,11 @@ impl History {
                     if !self.is_writing() {
                         *until = self.written_until.min(*until);
                     }
+                }
+                if let Some(rights) = restricted_rights(cx, &client)
+                    && rights.hide_events(cx.shards.catalog(), &mut page).is_err()
+                {
+                    return cx.actions.fail(&client, Code::Corrupt, "the journal cannot be read");
                 }
                 cx.actions.respond(&client, &AdminReply(AdminResponse::History(page)));
             }

@@ -197,7 +197,10 @@ impl Leader {
                     self.responded(cx, ticket, Response::Refused(code));
                 }
             }
-            ShardRequest::Peek(frame) => self.peek(cx, shard, requester, frame),
+            ShardRequest::Peek(frame) => self.peek(cx, shard, requester, frame, None),
+            ShardRequest::PeekLetters { frame, groups } => {
+                self.peek(cx, shard, requester, frame, Some(groups))
+            }
             ShardRequest::DeadLetters(request) => {
                 self.serve_dead_letters(cx, shard, requester, request)
             }

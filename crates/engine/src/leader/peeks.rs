@@ -1,10 +1,12 @@
 //! Reads messages without leasing them.
 
+use std::collections::BTreeSet;
+
 use bytes::BytesMut;
 use swarmmq_protocol::{
     error::Code,
     frame::{Body, Peek, Peeked, PeekedItem},
-    id::{NodeId, Offset},
+    id::{GroupName, NodeId, Offset},
     limits::PEEK_BYTES_MAX,
 };
 use swarmmq_queues::{
@@ -18,12 +20,16 @@ use swarmmq_replica::shard::{Response, Work, set::ShardIndex};
 use super::Leader;
 use crate::{context::Context, messages::purpose::Requester, positions};
 
+/// Most messages in one response, and most that a peek passes over for it.
+const MESSAGES_MAX: u16 = 1024;
+
 /// A peek that waits for bytes from disk.
 #[derive(Debug)]
 pub(super) struct PendingPeek {
     shard: ShardIndex,
     requester: Requester,
     frame: Peek,
+    groups: Option<BTreeSet<GroupName>>,
 }
 
 /// The messages that `frame` asks for, by offset.
@@ -40,14 +46,21 @@ fn peeked_messages<'a>(
     all.filter(|(offset, message)| !(message.is_redriven && queue.is_double(*offset)))
 }
 
+fn is_letter_of(groups: &BTreeSet<GroupName>, message: &Message) -> bool {
+    message.dead.as_ref().is_some_and(|dead| groups.contains(&dead.group))
+}
+
 impl Leader {
     /// Reads messages without leasing them. Waits for the disk if their bytes are not in memory.
+    ///
+    /// * `groups`: only the dead letters of these groups are returned. `None`: all messages.
     pub(super) fn peek(
         &mut self,
         cx: &mut Context,
         index: ShardIndex,
         requester: Requester,
         frame: Peek,
+        groups: Option<BTreeSet<GroupName>>,
     ) {
         if !cx.shards[index].is_serving() {
             self.reply(cx, requester, Response::Refused(Code::NotLeader));
@@ -60,21 +73,22 @@ impl Leader {
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut next = frame.from_offset.0;
-        let mut end = true;
         let mut work = Work::default();
         let mut failed = None;
-        let count_max = usize::from(frame.messages_max.clamp(1, 1024));
+        let count_max = usize::from(frame.messages_max.clamp(1, MESSAGES_MAX));
+        let scanned_max = if groups.is_some() { usize::from(MESSAGES_MAX) } else { count_max };
         let queue = cx.shards[index].data().queues.get(&frame.address);
         let found: Vec<_> = queue
             .into_iter()
             .flat_map(|queue| peeked_messages(queue, &frame, next_offset))
-            .take(count_max + 1)
+            .take(scanned_max + 1)
             .map(|(offset, it)| (offset, it.into_owned()))
             .collect();
         if found.is_empty() {
             // Those who follow the address continue from there.
             next = next.max(queue.map_or(0, Queue::end));
         }
+        let mut end = found.len() <= scanned_max;
         for (offset, message) in found {
             let Message { place, length, crc, .. } = message;
             let full = items.len() == count_max
@@ -82,6 +96,10 @@ impl Leader {
             if full {
                 end = false;
                 break;
+            }
+            if groups.as_ref().is_some_and(|groups| !is_letter_of(groups, &message)) {
+                next = offset + 1;
+                continue;
             }
             let row = cx.shards.quiet_mut(index).store.peek(place, length, crc, &mut work);
             match row.map(|row| message.sealed(row?).ok_or(Code::Corrupt)) {
@@ -100,7 +118,8 @@ impl Leader {
                 }
                 None if items.is_empty() => {
                     let number = cx.numbers.next();
-                    self.peeks.insert(number, PendingPeek { shard: index, requester, frame });
+                    let pending = PendingPeek { shard: index, requester, frame, groups };
+                    self.peeks.insert(number, pending);
                     self.carry_out(cx, index, work);
                     return;
                 }
@@ -134,7 +153,7 @@ impl Leader {
         for number in waiting {
             let pending = self.peeks.remove(&number).expect("listed above");
             if readable {
-                self.peek(cx, shard, pending.requester, pending.frame);
+                self.peek(cx, shard, pending.requester, pending.frame, pending.groups);
             } else {
                 self.reply(cx, pending.requester, Response::Refused(Code::LogStopped));
             }

@@ -1,6 +1,8 @@
 //! Requests to a shard's leader, and their encoding. They travel in a peer message, or stay within
 //! one node.
 
+use std::collections::BTreeSet;
+
 use swarmmq_admin::{
     dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageQuery,
     watch::WatchRequest,
@@ -95,6 +97,9 @@ variants! {
         Pull(PullRequest) = 32,
         /// Return messages without leasing them.
         Peek(Peek) = 8,
+        /// Like `Peek`, for the dead letters of these groups only. From data format 4 on, before
+        /// which no group is closed.
+        PeekLetters { frame: Peek, groups: BTreeSet<GroupName> } = 140,
         /// Return the index up to which the log is applied.
         Mark = 10,
         /// Return messages and groups of an address.

@@ -29,6 +29,8 @@ use super::*;
 mod connection_slots;
 #[path = "owner_tests.rs"]
 mod owners;
+#[path = "shared_address_tests.rs"]
+mod shared_addresses;
 #[path = "tenant_tests.rs"]
 mod tenants;
 

@@ -63,7 +63,7 @@ use crate::{
         request::ShardRequest,
     },
     positions,
-    rights::{self, Denied},
+    rights::{self, Denied, Rights},
     views::{
         addresses,
         tables::{self, Table},
@@ -583,10 +583,14 @@ impl Operation {
         cx.actions.respond(&self.client, &Reply { outcome, code: code.number(), message });
     }
 
-    /// Responds to the client with what one leader has found.
+    /// Responds to the client with what one leader has found, as far as it may see that.
     fn forward<T: Field>(mut self, cx: &mut Context, response: fn(T) -> AdminResponse) {
         match self.views.pop().map(Field::from_bytes) {
-            Some(Ok(found)) => cx.actions.respond(&self.client, &AdminReply(response(found))),
+            Some(Ok(found)) => {
+                let mut response = response(found);
+                self.hide_letters_of_others(cx, &mut response);
+                cx.actions.respond(&self.client, &AdminReply(response))
+            }
             _ => cx.actions.fail(
                 &self.client,
                 Code::Malformed,
@@ -595,9 +599,25 @@ impl Operation {
         }
     }
 
+    /// Removes what `response` tells of the dead letters of groups that are closed to the client.
+    fn hide_letters_of_others(&self, cx: &Context, response: &mut AdminResponse) {
+        let catalog = cx.shards.catalog();
+        let Some(rights) = Rights::of_client(catalog, &self.client.identity) else { return };
+        match (&self.goal, response) {
+            (Goal::DeadLetters(request), AdminResponse::DeadLetters(page)) => {
+                rights.hide_letters(catalog, request.about().0, page)
+            }
+            (Goal::List(query), AdminResponse::Messages(page)) => {
+                rights.hide_listed(catalog, &query.address, page)
+            }
+            (_, AdminResponse::Message(Some(message))) => rights.hide_reasons(catalog, message),
+            _ => {}
+        }
+    }
+
     /// Responds to the client with the message that a shard has found, if it may see that.
     fn found(self, cx: &mut Context) {
-        let views = self.views.into_iter().map(Option::<Box<StoredMessage>>::from_bytes);
+        let views = self.views.iter().cloned().map(Option::<Box<StoredMessage>>::from_bytes);
         let Ok(views) = views.collect::<Result<Vec<_>, _>>() else {
             let why = "the leader's response cannot be read";
             return cx.actions.fail(&self.client, Code::Malformed, why);
@@ -611,7 +631,9 @@ impl Operation {
             let why = "a shard without a majority may have the message; the others do not";
             return cx.actions.fail(&self.client, Code::QuorumLost, why);
         }
-        cx.actions.respond(&self.client, &AdminReply(AdminResponse::Message(found)));
+        let mut response = AdminResponse::Message(found);
+        self.hide_letters_of_others(cx, &mut response);
+        cx.actions.respond(&self.client, &AdminReply(response));
     }
 
     /// Responds to the client: nothing is missing any more.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use swarmmq_admin::{
     access::{AccessRequest, QuotaChanges, Quotas},
-    address, address_limits,
+    address, address_limits, format,
     group::{ControlChange, DeathReport, GroupRequest},
     own_settings::OwnSettingsChange,
     placement::{self, Move},
@@ -466,6 +466,11 @@ fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, Stri
     let event = match request {
         AccessRequest::SetRoster { roster, overlap, quotas } => {
             let roster = signed_roster(cx, roster)?;
+            if roster.names_groups() && cx.shards.catalog().members.format < format::FOURTH {
+                let why =
+                    "a rule for a group needs data format 4\nnext: `swarmmq upgrade finalize`";
+                return Err((Code::Version, why.to_owned()));
+            }
             let initial = |(name, changes): (_, QuotaChanges)| {
                 let mut quotas = Quotas::default();
                 changes.0.into_iter().for_each(|(quota, value)| quotas.set(quota, value));

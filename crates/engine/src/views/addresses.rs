@@ -101,6 +101,9 @@ pub(crate) fn inspect(
         AdminRequest::OwnSettingsList { wildcard, after } => {
             list_own_settings(cx.shards.catalog(), wildcard, after.as_ref(), is_visible)
         }
+        AdminRequest::GroupsOfPrincipal { name, after } => {
+            Ok(rights::groups_of(cx.shards.catalog(), name, after.as_ref()))
+        }
         _ => combine(cx, request, views).map_err(|code| match code {
             Code::QuorumLost => (code, "a shard of the address does not respond, so its messages cannot be counted; nothing was changed"),
             _ => (code, "no such address or group"),

@@ -35,6 +35,8 @@ const EPHEMERAL: u8 = extension::REQUIRED;
 const WAIT_LIMITS: u8 = extension::REQUIRED + 1;
 /// The extension that holds [`Catalog::own_settings`], from data format 4 on.
 const OWN_SETTINGS: u8 = extension::REQUIRED + 2;
+/// The extension that holds [`Catalog::closed_groups`], from data format 4 on.
+const CLOSED_GROUPS: u8 = extension::REQUIRED + 3;
 /// The extension that holds the scheduled rosters, from data format 4 on.
 const SCHEDULED_ROSTERS: u8 = extension::REQUIRED + 22;
 
@@ -197,6 +199,9 @@ impl ReplicaState {
         if !self.catalog.own_settings.is_empty() {
             extension::put(out, OWN_SETTINGS, &self.catalog.own_settings.to_bytes());
         }
+        if !self.catalog.closed_groups.is_empty() {
+            extension::put(out, CLOSED_GROUPS, &self.catalog.closed_groups.to_bytes());
+        }
         if !self.catalog.access.scheduled.is_empty() {
             extension::put(out, SCHEDULED_ROSTERS, &self.catalog.access.scheduled.to_bytes());
         }
@@ -204,8 +209,9 @@ impl ReplicaState {
 
     /// Adds what the extensions at the end of a snapshot hold.
     fn extended(mut self, extensions: &[u8]) -> Result<Self, DecodeError> {
-        let known = [DELETIONS, EPHEMERAL, WAIT_LIMITS, OWN_SETTINGS, SCHEDULED_ROSTERS];
-        let [deletions, ephemeral, wait_limits, own_settings, scheduled] =
+        let known =
+            [DELETIONS, EPHEMERAL, WAIT_LIMITS, OWN_SETTINGS, CLOSED_GROUPS, SCHEDULED_ROSTERS];
+        let [deletions, ephemeral, wait_limits, own_settings, closed_groups, scheduled] =
             extension::read(extensions, known)?;
         if let Some(deletions) = deletions {
             let deletions = Field::from_bytes(Bytes::copy_from_slice(deletions))?;
@@ -213,6 +219,19 @@ impl ReplicaState {
         }
         if let Some(scheduled) = scheduled {
             self.catalog.access.scheduled = Field::from_bytes(Bytes::copy_from_slice(scheduled))?;
+        }
+        if let Some(closed_groups) = closed_groups {
+            self.catalog.closed_groups = Field::from_bytes(Bytes::copy_from_slice(closed_groups))?;
+            if !self.catalog.has_closed_groups_and_creators() {
+                return Err(DecodeError::Invalid("closed groups"));
+            }
+        }
+        if let Some(own_settings) = own_settings {
+            self.catalog.own_settings = Field::from_bytes(Bytes::copy_from_slice(own_settings))?;
+            let exists = |address| self.catalog.addresses.contains_key(address);
+            if !self.catalog.own_settings.keys().all(exists) {
+                return Err(DecodeError::Invalid("own settings"));
+            }
         }
         if let Some(ephemeral) = ephemeral {
             self.catalog.ephemeral = Field::from_bytes(Bytes::copy_from_slice(ephemeral))?;

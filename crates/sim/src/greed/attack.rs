@@ -160,6 +160,14 @@ impl Attack {
             reconnects: rng.chance(100),
         }
     }
+
+    /// Lets it also lease and settle messages at the address of another principal.
+    pub(super) fn aim_at_shared_address(&mut self, rng: &mut Rng) {
+        let leasing = pick(rng, &[["Subscribe", "Settle"], ["Pull", "SettleReceipt"]]);
+        self.requests.extend(leasing.map(|name| (name, None)));
+        self.names = Names::Foreign;
+        self.reads = true;
+    }
 }
 
 /// `value`, with a chance of `per_mille`.

@@ -26,6 +26,11 @@ use crate::rng::{Rng, Stream};
 /// Its name, which is also the prefix of its addresses.
 pub const PRINCIPAL: &str = "eve";
 
+/// The address of another principal.
+pub const FOREIGN: &str = "shop.orders";
+/// The groups that it asks for there: its own, and those of the simulator's applications.
+pub const FOREIGN_GROUPS: [&str; 3] = [PRINCIPAL, "alpha", "beta"];
+
 /// Rounds after which it looks whether memory has grown.
 const WINDOW_ROUNDS: u64 = 6;
 /// Repetitions in a round at first. They double with each window that shows growth.
@@ -82,6 +87,8 @@ pub struct Tenant {
     repetitions: u64,
     /// Most memory that each node had at the end of a window.
     peak_bytes: Vec<u64>,
+    /// It has a group of its own at [`FOREIGN`].
+    shares_address: bool,
 }
 
 impl Tenant {
@@ -97,7 +104,13 @@ impl Tenant {
             attacks: 1,
             rounds: 0,
             repetitions: REPETITIONS_MIN,
+            shares_address: false,
         }
+    }
+
+    /// Aims every second attack at [`FOREIGN`], where a rule gives it a group.
+    pub fn share_address(&mut self) {
+        self.shares_address = true;
     }
 
     /// The present attack.
@@ -187,7 +200,11 @@ impl Tenant {
             return;
         }
         self.attacks += 1;
-        self.requests.begin(Attack::draw(&mut self.rng, self.attacks));
+        let mut attack = Attack::draw(&mut self.rng, self.attacks);
+        if self.shares_address && self.attacks.is_multiple_of(2) {
+            attack.aim_at_shared_address(&mut self.rng);
+        }
+        self.requests.begin(attack);
         (self.rounds, self.repetitions) = (0, REPETITIONS_MIN);
         self.peak_bytes.copy_from_slice(memory_bytes);
     }

@@ -34,12 +34,10 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    PRINCIPAL, Target,
+    FOREIGN, FOREIGN_GROUPS, PRINCIPAL, Target,
     attack::{Attack, Mutation, Names, RECORDED},
 };
 
-/// The address of another principal.
-const FOREIGN: &str = "shop.orders";
 /// Leases that it remembers of each kind.
 const LEASES_MAX: usize = 100_000;
 /// The longest that a frame can name.
@@ -210,6 +208,7 @@ impl Requests {
         };
         let group = match names {
             Names::Replies => "requester".to_owned(),
+            Names::Foreign => FOREIGN_GROUPS[repetition as usize % FOREIGN_GROUPS.len()].to_owned(),
             _ => format!("g{}", repetition / addresses.min(100) % groups),
         };
         Subject {

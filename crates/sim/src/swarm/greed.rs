@@ -1,13 +1,22 @@
 //! Directs a run in which a [greedy principal](crate::greed) attacks small nodes, beside honest
-//! applications. No node may exceed its memory, and every honest message must arrive.
+//! applications. No node may exceed its memory, and every honest message must arrive. With an odd
+//! seed the principal has a group of its own at one of their addresses.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };
 
+use swarmmq_admin::{
+    group::{GroupRequest, Lifetime},
+    request::AdminRequest,
+};
 use swarmmq_engine::node::{ConnectionId, Effects, Input};
-use swarmmq_protocol::{frame::FrameReader, principal::Source};
+use swarmmq_protocol::{
+    frame::FrameReader,
+    id::{Address, GroupName},
+    principal::Source,
+};
 
 use super::{
     Event, Phase, Swarm,
@@ -17,7 +26,7 @@ use super::{
 };
 use crate::{
     clock::{Clock, MILLISECOND, SECOND},
-    greed::{Move, PRINCIPAL, Target, Tenant, draw_rights},
+    greed::{FOREIGN, FOREIGN_GROUPS, Move, PRINCIPAL, Target, Tenant, draw_rights},
     rng::{Rng, Stream},
 };
 
@@ -111,12 +120,28 @@ impl Greed {
     }
 }
 
+fn create_shared_group(name: &str) -> AdminRequest {
+    AdminRequest::Group(GroupRequest::Create {
+        address: Address::parse(FOREIGN).expect("a good name"),
+        group: GroupName::parse(name).expect("a good name"),
+        start: None,
+        lifetime: Lifetime::Permanent,
+    })
+}
+
 impl Swarm {
     /// Makes this a run with a greedy principal, before its first event.
     pub fn invite_greed(&mut self, meter: Meter) {
         let mut rng = Rng::new(self.plan.seed, Stream::Faults);
         let honest = ["use:*", "admin:*"].map(str::to_owned).to_vec();
-        let (rules, quotas) = draw_rights(self.plan.seed);
+        let (mut rules, quotas) = draw_rights(self.plan.seed);
+        if self.shares_address() {
+            rules.push(format!("use:{FOREIGN}@{PRINCIPAL}"));
+            // Only the first group of an address gets the messages that are older than it.
+            for name in FOREIGN_GROUPS {
+                self.clients[0].instruct(create_shared_group(name));
+            }
+        }
         let request =
             self.add_principals([(HONEST, honest, Vec::new()), (PRINCIPAL, rules, quotas)]);
         self.clients[0].instruct(request);
@@ -129,14 +154,22 @@ impl Swarm {
             Some(Box::new(Greed { rng, tenant, connections, hosts, next_round: 0, extremes }));
     }
 
+    fn shares_address(&self) -> bool {
+        !self.plan.seed.is_multiple_of(2)
+    }
+
     /// Gives the honest applications their principal, and the greedy one its keys.
     pub(super) fn begin_greed(&mut self) {
+        let shares_address = self.shares_address();
         let Some(greed) = &mut self.greed else { return };
         let hostile = &self.tenant_keys[PRINCIPAL];
         let (credential, key_id) = (hostile.keyring().credential(), hostile.sealing_key());
         let target =
             Target { nodes: self.hosts.len(), shards: self.plan.shards, credential, key_id };
-        greed.tenant = Some(Tenant::new(self.plan.seed, target));
+        let tenant = greed.tenant.insert(Tenant::new(self.plan.seed, target));
+        if shares_address {
+            tenant.share_address();
+        }
         self.keys = self.tenant_keys[HONEST].clone();
     }
 

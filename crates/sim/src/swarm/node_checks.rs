@@ -48,6 +48,16 @@ const LAG_MAX: u64 = 50;
 /// attempt.
 pub(super) type Departures = BTreeMap<(ConsumerId, u64, u64, Attempt), u64>;
 
+/// The messages of `queue`, without those that only the group of a greedy principal still wants.
+fn honest_depth(queue: &swarmmq_queues::queue::Queue) -> u64 {
+    let (greedy, honest): (Vec<_>, Vec<_>) =
+        queue.groups.iter().partition(|(name, _)| name.as_str() == crate::greed::PRINCIPAL);
+    if greedy.is_empty() {
+        return queue.messages.len() as u64;
+    }
+    honest.into_iter().map(|(_, group)| queue.lag(group)).sum()
+}
+
 impl Swarm {
     /// Checks a node after its tick: the shards that it reports as changed.
     pub(super) fn check_node(&mut self, host: usize, node: &Node, touched: &[ShardId]) {
@@ -383,7 +393,7 @@ impl Swarm {
         let queues = leaders.iter().flat_map(|(_, shard)| shard.data().queues.values());
         let is_honest = |address| self.plan.addresses.iter().any(|it| it.address == address);
         let queues = queues.filter(|queue| self.greed.is_none() || is_honest(queue.address.base()));
-        let depth = queues.map(|queue| queue.messages.len() as u64).sum();
+        let depth = queues.map(honest_depth).sum();
         let left = leaders.iter().find_map(|(host, shard)| leftover(*host, shard));
         Ok((depth, left.unwrap_or_else(|| "no queue has any".to_owned())))
     }

@@ -23,7 +23,7 @@ use swarmmq_seal::{ClientCertificate, ClientKeyring, Identity, Rotation, Trust};
 use swarmmq_tls::Name;
 use zeroize::Zeroizing;
 
-use super::{listed, no_such_principal};
+use super::{groups, listed, no_such_principal};
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
     keyrings,
@@ -241,6 +241,10 @@ impl Edit {
         client: &SwarmMq,
         as_json: bool,
     ) -> Outcomes<()> {
+        let left_groups = match self {
+            Self::Remove(name) => groups::of_principal(client, name).await?,
+            _ => None,
+        };
         // First, so that no principal exists without its keyring.
         self.keyring().iter().try_for_each(|it| keyrings::write(&it.out, it.text.as_bytes()))?;
         let change = operator.change(client, &self.terms(), |members| self.apply(members)).await;
@@ -260,6 +264,13 @@ impl Edit {
             "rotation_owed": owes_rotation,
         });
         let mut lines = self.summary(&change);
+        if let Some(left) = &left_groups {
+            result["groups"] = groups::to_json(left);
+            lines.extend(groups::describe_left(left));
+        }
+        groups::closings(&change.old.contents.members, &change.new.contents.members)
+            .into_iter()
+            .for_each(note);
         if !change.rotated().is_empty() {
             self.follow_rotation(client, &change, &mut result, &mut lines).await;
         }

@@ -1,6 +1,7 @@
 //! `access`: manages principals, their rules and quotas, and writes their keyrings.
 
 mod change;
+mod groups;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -48,7 +49,7 @@ enum AccessCommand {
         /// Name of the principal
         name: String,
         /// VERB:PREFIX; verbs are publish, consume, settle, observe, admin, and use for the first
-        /// three; the prefix * is every address
+        /// three; the prefix * is every address; use:PREFIX@GROUP receives in that group only
         #[arg(long, value_name = "RULE")]
         allow: Vec<String>,
         /// NAME=NUMBER; names are connections, messages-per-second, bytes-per-second,
@@ -65,7 +66,7 @@ enum AccessCommand {
     Allow {
         /// Name of the principal
         name: String,
-        /// VERB:PREFIX, e.g. publish:shop
+        /// VERB:PREFIX or VERB:PREFIX@GROUP, e.g. publish:shop or use:shop.orders@analytics
         #[arg(required = true)]
         rules: Vec<String>,
     },
@@ -73,7 +74,7 @@ enum AccessCommand {
     Deny {
         /// Name of the principal
         name: String,
-        /// VERB:PREFIX, exactly as `swarmmq access show` prints it
+        /// The rule, exactly as `swarmmq access show` prints it
         #[arg(required = true)]
         rules: Vec<String>,
     },
@@ -113,7 +114,7 @@ enum AccessCommand {
         name: String,
     },
     /// Delete a principal, close its connections and replace the keys that it has; addresses and
-    /// groups that it created stay
+    /// groups that it created stay, and it names those groups
     Remove {
         /// Name of the principal
         name: String,
@@ -352,7 +353,8 @@ fn rules(texts: &[String]) -> Outcomes<Rules> {
     let mut rules = Rules::default();
     for text in texts {
         rules.add(text).map_err(|error| {
-            let hint = "for example publish:shop.orders, use:shop, admin:*";
+            let hint =
+                "for example publish:shop.orders, use:shop, use:shop.orders@analytics, admin:*";
             Failure::usage(format!("{text:?}: {error}"), hint)
         })?;
     }
@@ -393,7 +395,7 @@ mod tests {
         for name in ["root", "a.b", "", "_x"] {
             assert_eq!(principal(name).unwrap_err().code, "usage", "{name}");
         }
-        for rule in ["publish", "send:a", "publish:a.*", "admin:"] {
+        for rule in ["publish", "send:a", "publish:a.*", "admin:", "admin:a@g", "use:a@"] {
             assert_eq!(rules(&[rule.to_owned()]).unwrap_err().code, "usage", "{rule}");
         }
         let many: Vec<String> = (0..=RULES_MAX).map(|at| format!("publish:a{at}")).collect();

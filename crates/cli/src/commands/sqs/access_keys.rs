@@ -11,10 +11,10 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
 use swarmmq_protocol::error::Code;
 use swarmmq_server::is_exposed;
-use swarmmq_sqs::{AccessKey, Callers, Tenant};
+use swarmmq_sqs::{AccessKey, Callers, GroupQueue, Tenant};
 use tokio::{sync::watch, time::sleep};
 use zeroize::Zeroizing;
 
@@ -41,6 +41,14 @@ struct KeyEntry {
     /// From the directory of the file.
     keyring: PathBuf,
     prefix: Option<String>,
+    /// Each as `NAME=ADDRESS@GROUP`.
+    #[serde(default, deserialize_with = "group_queues")]
+    queues: Vec<GroupQueue>,
+}
+
+fn group_queues<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<GroupQueue>, D::Error> {
+    let texts = Vec::<String>::deserialize(deserializer)?;
+    texts.iter().map(|text| text.parse().map_err(de::Error::custom)).collect()
 }
 
 /// What the keys of one tenant have in common.
@@ -48,6 +56,7 @@ struct KeyEntry {
 struct TenantName {
     keyring: String,
     prefix: String,
+    queues: Vec<GroupQueue>,
 }
 
 struct AccessKeys {
@@ -144,7 +153,8 @@ impl AccessKeys {
     fn name_of(&self, key: &KeyEntry) -> TenantName {
         let directory = self.path.parent().unwrap_or(Path::new(""));
         let keyring = directory.join(&key.keyring).display().to_string();
-        TenantName { keyring, prefix: key.prefix.as_ref().unwrap_or(&self.args.prefix).clone() }
+        let prefix = key.prefix.as_ref().unwrap_or(&self.args.prefix).clone();
+        TenantName { keyring, prefix, queues: key.queues.clone() }
     }
 
     /// The tenants without a connection, each with the ids of its keys.
@@ -159,7 +169,7 @@ impl AccessKeys {
 
     async fn connect(&mut self, name: TenantName) -> Outcomes<()> {
         let target = Target { keyring: Some(name.keyring.clone()), ..self.target.clone() };
-        let tenant = tenant(&self.args, &target, &name.prefix).await?;
+        let tenant = tenant(&self.args, &target, &name.prefix, &name.queues).await?;
         self.tenants.insert(name, tenant);
         self.announce();
         Ok(())

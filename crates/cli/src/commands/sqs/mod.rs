@@ -9,7 +9,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use clap::Args;
 use serde_json::json;
 use swarmmq_protocol::principal::ROOT;
-use swarmmq_sqs::{Callers, Config, Tenant};
+use swarmmq_sqs::{Callers, Config, GroupQueue, Tenant};
 use tokio::sync::watch;
 
 use crate::support::{
@@ -35,6 +35,9 @@ pub(crate) struct SqsArgs {
     /// The queue NAME is the address PREFIX.NAME, unless an access key has a prefix of its own
     #[arg(long, default_value = "sqs")]
     prefix: String,
+    /// The queue NAME receives as this group of a native address; access keys have `queues` for it
+    #[arg(long, value_name = "NAME=ADDRESS@GROUP", conflicts_with = "credentials")]
+    queue: Vec<GroupQueue>,
     /// Serve TLS 1.3 with this chain of certificates (PEM)
     #[arg(long, value_name = "FILE", requires = "certificate_key")]
     certificate: Option<PathBuf>,
@@ -74,7 +77,7 @@ pub(crate) async fn run(args: &SqsArgs, target: &Target, as_json: bool) -> Outco
     let callers = match &args.credentials {
         Some(path) => access_keys::follow(args, target, path).await?,
         None => {
-            let everyone = Callers::Any(tenant(args, target, &args.prefix).await?);
+            let everyone = Callers::Any(tenant(args, target, &args.prefix, &args.queue).await?);
             watch::channel(Arc::new(everyone)).1
         }
     };
@@ -98,7 +101,12 @@ pub(crate) async fn run(args: &SqsArgs, target: &Target, as_json: bool) -> Outco
     Ok(0)
 }
 
-async fn tenant(args: &SqsArgs, target: &Target, prefix: &str) -> Outcomes<Arc<Tenant>> {
+async fn tenant(
+    args: &SqsArgs,
+    target: &Target,
+    prefix: &str,
+    queues: &[GroupQueue],
+) -> Outcomes<Arc<Tenant>> {
     let options = target.options(CONNECT_TIME_MAX)?;
     if options.keyring.principal() == ROOT && !args.listen.ip().is_loopback() {
         let hint = format!(
@@ -109,5 +117,5 @@ async fn tenant(args: &SqsArgs, target: &Target, prefix: &str) -> Outcomes<Arc<T
             hint,
         ));
     }
-    Tenant::connect(options, prefix).await.map_err(|error| target.explain(error.into()))
+    Tenant::connect(options, prefix, queues).await.map_err(|error| target.explain(error.into()))
 }

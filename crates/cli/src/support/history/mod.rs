@@ -90,6 +90,11 @@ impl History {
         Ok(Self { source, ran_until: BTreeMap::new(), warnings: BTreeSet::new() })
     }
 
+    /// Whether the node has said that it shows this principal only its own messages.
+    pub(crate) fn has_only_own_messages(&self) -> bool {
+        self.warnings.contains(swarmmq_admin::history::OWN_MESSAGES_ONLY)
+    }
+
     async fn page(&mut self, query: &Query) -> Outcomes<Page> {
         match &mut self.source {
             Source::Directory(reader) => Ok(reader.query(query)?),

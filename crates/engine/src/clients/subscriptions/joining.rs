@@ -89,9 +89,9 @@ impl Clients {
             self.fail(connection, request, Code::Exists, "this subscription number is in use");
             return;
         }
-        if !self.may_lease(cx, connection, frame.address.as_str()) {
-            let why = "a rule that the subscription needs was removed";
-            return self.fail(connection, request, Code::NotAllowed, why);
+        // Meanwhile rules may have changed, or another principal may have created the group.
+        if let Err(denied) = self.check_lease(cx, connection, &frame.address, &frame.group) {
+            return self.deny(cx, connection, request, &denied);
         }
         let catalog = cx.shards.catalog();
         let Some(group) = catalog.group(&frame.address, &frame.group) else {

@@ -367,11 +367,6 @@ impl Parked {
 }
 
 impl Clients {
-    /// Address of a subscription of this node.
-    pub(crate) fn address_of(&self, id: SubscriberId) -> Option<&str> {
-        self.subscribers.get(&id).map(|subscriber| subscriber.address.as_str())
-    }
-
     pub(crate) fn subscription(
         &self,
         connection: ConnectionId,

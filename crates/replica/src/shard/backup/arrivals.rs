@@ -69,6 +69,7 @@ impl Arrivals {
     pub fn add_to(self, image: &mut Image) -> u64 {
         let (state, later) = (&mut image.state.data, &self.later.state.data);
         image.state.catalog.access.adopt_roster(&self.later.state.catalog.access);
+        image.state.catalog.open_orphaned_groups();
         if self.found.messages.is_empty() {
             return 0;
         }

@@ -2,6 +2,11 @@
 //!
 //! `clients/access` checks the frames of a connection against these rights.
 
+mod groups;
+mod traces;
+
+use std::ops::Bound;
+
 use swarmmq_admin::{
     access::{PrincipalInfo, Quota, Rules, Verb},
     message::StoredMessage,
@@ -14,7 +19,8 @@ use swarmmq_catalog::{
 };
 use swarmmq_protocol::{
     error::Code,
-    id::{Address, ReplyParts},
+    id::{Address, GroupName, ReplyParts},
+    limits::ADDRESS_PAGE_MAX,
     mac,
     principal::PrincipalName,
 };
@@ -22,6 +28,10 @@ use swarmmq_queues::owner::Owner;
 use swarmmq_replica::shard::entry::Command;
 
 use crate::messages::action::Identity;
+
+/// The verbs that leasing needs. A lease that its holder cannot settle would only keep the message
+/// from others.
+pub(crate) const LEASING: &[Verb] = &[Verb::Consume, Verb::Settle];
 
 /// A refused request, and the reason.
 #[derive(Debug)]
@@ -86,12 +96,6 @@ impl<'a> Rights<'a> {
         };
         self.rules.allows(verb, address)
             || address.and_then(ReplyParts::of).is_some_and(for_replies)
-    }
-
-    /// The first verb that is missing to lease messages of `address`. A lease that its holder
-    /// cannot settle would only keep the message from others.
-    pub(crate) fn lacks_to_lease(self, address: &str) -> Option<Verb> {
-        [Verb::Consume, Verb::Settle].into_iter().find(|verb| !self.allows(*verb, Some(address)))
     }
 
     pub(crate) fn touch(self, address: &str) -> bool {
@@ -201,7 +205,11 @@ pub(crate) fn on_behalf(
         CatalogEvent::ProducerEpochIssued { .. } => None,
         _ => return Ok(Command::Catalog(event)),
     };
+    // The operator who has named a group in a rule wants it to exist.
+    let is_named = matches!(&event, CatalogEvent::GroupDefined { address, group, .. }
+        if Rights::of_principal(catalog, maker).rules.name_group(address.as_str(), group));
     if let Some((address, quota)) = made
+        && !is_named
         && !may(address.as_str(), quota)
     {
         return Err(Denied {
@@ -211,6 +219,22 @@ pub(crate) fn on_behalf(
     }
     let event = AccessEvent::RequestedBy { name: maker.clone(), event: Box::new(event) };
     Ok(Command::Catalog(CatalogEvent::Access(event)))
+}
+
+/// One page of the groups of a principal. Cost: O(groups) for all pages.
+pub(crate) fn groups_of(
+    catalog: &Catalog,
+    name: &PrincipalName,
+    after: Option<&(Address, GroupName)>,
+) -> AdminResponse {
+    let first = after.map_or(Bound::Unbounded, |(address, _)| Bound::Included(address));
+    let addresses = catalog.addresses.range::<Address, _>((first, Bound::Unbounded));
+    let groups = addresses.flat_map(|(address, entry)| {
+        let own = entry.groups.keys().filter(|group| catalog.is_group_of(name, address, group));
+        own.map(|group| (address.clone(), group.clone()))
+    });
+    let later = groups.filter(|group| Some(group) > after);
+    AdminResponse::GroupsOfPrincipal(later.take(ADDRESS_PAGE_MAX).collect())
 }
 
 /// All principals, for administrators.
