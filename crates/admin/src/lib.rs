@@ -39,5 +39,6 @@ pub mod route;
 pub mod settings;
 pub mod sign_test;
 pub mod status;
+pub mod transfer;
 pub mod trial;
 pub mod watch;

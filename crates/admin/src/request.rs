@@ -24,6 +24,7 @@ use crate::{
     message::{MessageQuery, MessageRef},
     overrides::OverrideChange,
     own_settings::OwnSettingsChange,
+    transfer::{Activations, InventoryQuery},
     trial::TrialPlan,
     watch::WatchRequest,
 };
@@ -344,6 +345,12 @@ variants! {
         /// Ends the delay of a message, or its pauses before further attempts. The response counts
         /// what has ended.
         MessageRun(MessageRef) = 87,
+        /// Lists all messages and dead letters with their state, page by page. Refused with
+        /// `version` before data format 4.
+        MessageInventory(InventoryQuery) = 130,
+        /// Ends the delays of messages and gives them a state. The response counts them. It can be
+        /// repeated. Refused with `version` before data format 4.
+        MessageActivate(Activations) = 131,
         /// Messages were restored from a backup. Only leaves an event in the history.
         Restored {
             /// Address that got them.

@@ -25,6 +25,7 @@ use crate::{
     roster::{Confirmations, RosterState},
     route::{NodeRoutes, RouteExplanation},
     status::{ScrubState, StatusReport},
+    transfer::InventoryPage,
     trial::SettingsReport,
     watch::WatchReply,
 };
@@ -114,6 +115,8 @@ variants! {
         Message(Option<Box<StoredMessage>>) = 76,
         /// Response to [`AdminRequest::MessageList`].
         Messages(MessagePage) = 86,
+        /// Response to [`AdminRequest::MessageInventory`].
+        Inventory(InventoryPage) = 130,
         /// Response to [`AdminRequest::MetadataGet`].
         Metadata(Metadata) = 80,
         /// Response to [`AdminRequest::Watch`].

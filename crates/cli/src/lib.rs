@@ -96,6 +96,10 @@ enum Command {
     Export,
     /// Give the cluster what a file defines, after showing the plan; what it omits stays
     Apply(apply::ApplyArgs),
+    /// Write messages and dead letters as JSON Lines, decrypted; nothing is consumed
+    Dump(commands::dump::DumpArgs),
+    /// Store JSON Lines as messages, each line once, or move the backlog of an SQS queue here
+    Load(commands::load::LoadArgs),
     /// Name clusters, and choose the one that commands use
     #[command(subcommand)]
     Context(context::ContextCommand),
@@ -253,6 +257,8 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Sqs(args) => wait(commands::sqs::run(args, target, json)),
         Command::Export => wait(apply::export(target, json)),
         Command::Apply(args) => wait(apply::run(args, target, json, run_step)),
+        Command::Dump(args) => wait(commands::dump::run(args, target, json)),
+        Command::Load(args) => wait(commands::load::run(args, target, json)),
         Command::Context(command) => context::run(command, target, json),
         Command::Man { directory } => man::run(Cli::command(), directory, json),
         Command::Address(AddressCommand::Own(command)) => wait(address::run(command, target, json)),

@@ -111,7 +111,7 @@ impl SwarmMq {
     }
 
     /// Adds their content to messages. Those that have left since they were listed are left out.
-    async fn open_listed(
+    pub(crate) async fn open_listed(
         &self,
         peek: Peek,
         mut left: &[ListedMessage],

@@ -77,6 +77,7 @@ mod error;
 mod events;
 mod handover;
 mod hidden;
+mod inventory;
 mod jobs;
 #[cfg(feature = "json")]
 mod json;

@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use swarmmq_admin::transfer::UNTIL_ACTIVATED;
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due, Priority},
     envelope::Row,
@@ -134,7 +135,7 @@ impl Message {
         self
     }
 
-    /// For `restore`: marks it as a copy. Its deduplication key must name the copied message.
+    /// For `restore` and `load`: marks it as a copy. Its deduplication key must name the copied message.
     #[doc(hidden)]
     #[must_use]
     pub fn copy_of(self, origin: Origin) -> Self {
@@ -269,7 +270,7 @@ pub struct Seen {
     pub delivery: DeliveryOptions,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
-    /// The message that `swarmmq restore` has copied to make this one.
+    /// The message that `swarmmq restore` or `load` has copied to make this one.
     pub origin: Option<Origin>,
 }
 
@@ -286,6 +287,9 @@ impl Seen {
         opened: Opened,
         dead_reason: String,
     ) -> Self {
+        let mut delivery = row.options();
+        // A load has held its copy back, which says nothing about the message.
+        delivery.due.take_if(|due| *due == UNTIL_ACTIVATED && opened.origin.is_some());
         Self {
             id,
             address: address.as_str().to_owned(),
@@ -296,7 +300,7 @@ impl Seen {
             shard,
             offset,
             published_at: row.published_at(),
-            delivery: row.options(),
+            delivery,
             dead_reason,
             origin: opened.origin.map(|it| *it),
         }

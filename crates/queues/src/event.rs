@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarmmq_admin::{format, message::MessageRef};
+use swarmmq_admin::{format, message::MessageRef, transfer::Activations};
 use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
@@ -267,6 +267,8 @@ variants! {
         Cancelled(MessageRef) = 25,
         /// The delay of a message ends, or its pauses before further attempts.
         Expedited(MessageRef) = 34,
+        /// Delayed messages join their address for some groups, or become dead letters.
+        Activated(Activations) = 50,
         /// Messages whose payloads no replica has are deleted, also if they are leased.
         Lost {
             /// Address of the queue.
@@ -314,7 +316,8 @@ impl Event {
         match self {
             Self::ReceiptUsed { usage, .. } => usage.format(),
             Self::GroupCreated { start: Start::Position(_), .. }
-            | Self::GroupRepositioned { start: Start::Position(_), .. } => format::FOURTH,
+            | Self::GroupRepositioned { start: Start::Position(_), .. }
+            | Self::Activated(_) => format::FOURTH,
             Self::Opened(_)
             | Self::Closed(_)
             | Self::Skipped { .. }
@@ -369,6 +372,7 @@ impl Event {
             | Self::Evicted { address } => Some((address, false)),
             Self::Redriven { address, .. }
             | Self::DeadLettersPurged { address, .. }
+            | Self::Activated(Activations { address, .. })
             | Self::Cancelled(MessageRef { address, .. }) => Some((address, true)),
             // Checkouts, pulls, purges and ticks count by themselves.
             _ => None,

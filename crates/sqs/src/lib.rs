@@ -109,6 +109,17 @@ impl Callers {
     }
 }
 
+/// The message for `address` that stands for one of a response to `ReceiveMessage` in JSON.
+/// `None`: it is malformed.
+pub fn message_of(received: &serde_json::Value, address: &str) -> Option<swarmmq_client::Message> {
+    Some(message::Content::of_received(received)?.into_message(address))
+}
+
+/// The id that clients of SQS see of a message that was sent with this one.
+pub fn message_id(id: swarmmq_client::MessageId) -> String {
+    uuid_of(&id.to_string())
+}
+
 /// Reads `bytes` as a message in each protocol and as a filter policy, and writes what it has read.
 /// Returns why it was refused as each. For fuzzing.
 #[doc(hidden)]

@@ -240,6 +240,22 @@ impl Content {
         Ok(Self { body: body.to_owned(), group, extras })
     }
 
+    /// Reads one message of a response to `ReceiveMessage`. No limit of a send applies to it.
+    pub(crate) fn of_received(received: &Value) -> Option<Self> {
+        let mut extras = Extras::default();
+        for (name, fields) in received["MessageAttributes"].as_object().into_iter().flatten() {
+            let value = fields["StringValue"].as_str().or(fields["BinaryValue"].as_str())?;
+            let attribute = Attribute(fields["DataType"].as_str()?.to_owned(), value.to_owned());
+            extras.attributes.insert(name.clone(), attribute);
+        }
+        let system = |name: &str| received["Attributes"][name].as_str().map(str::to_owned);
+        for name in [TRACE_HEADER, "MessageDeduplicationId"] {
+            extras.system.extend(system(name).map(|value| (name.to_owned(), value)));
+        }
+        let body = received["Body"].as_str()?.to_owned();
+        Some(Self { body, group: system("MessageGroupId"), extras })
+    }
+
     /// Its size as SQS counts it.
     pub(crate) fn bytes(&self) -> u64 {
         let one = |(name, it): (&String, &Attribute)| name.len() + it.0.len() + it.bytes().len();

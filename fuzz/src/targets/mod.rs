@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_types, reason = "marks are compared within one run of one build")]
 
 mod disk;
+mod dump;
 mod envelope;
 mod files;
 mod handshake;
@@ -54,6 +55,14 @@ pub const TARGETS: &[Target] = &[
         run: sqs::request,
         bytes_max: 2048,
         // A name of one byte in a form is a map. The number of fields is limited instead.
+        allocated_per_byte: None,
+    },
+    Target {
+        name: "dump",
+        seeds: dump::lines,
+        run: dump::line,
+        bytes_max: 2048,
+        // The value of a header is buffered as a tree, whatever it is.
         allocated_per_byte: None,
     },
     Target {

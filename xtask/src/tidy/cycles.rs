@@ -13,6 +13,7 @@ const LAYERED: [&str; 3] = ["crates/engine/src/", "crates/replica/src/", "crates
 const LAYERED_FILES: &[&str] = &[
     "crates/client/src/",
     "crates/console/src/",
+    "crates/dump/src/",
     "crates/definitions/src/",
     "crates/local-cluster/src/",
     "crates/operate/src/",

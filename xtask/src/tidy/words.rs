@@ -18,6 +18,7 @@ const MAY_BE_ASYNC: &[&str] = &[
     "exchange",
     "python",
     "operate",
+    "dump",
     "console",
     "local-cluster",
     "cli",

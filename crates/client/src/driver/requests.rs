@@ -69,6 +69,7 @@ impl Request {
                 | AdminRequest::Group(GroupRequest::Create { .. } | GroupRequest::Control { .. })
                 | AdminRequest::MessageCancel(_)
                 | AdminRequest::MessageRun(_)
+                | AdminRequest::MessageActivate(_)
                 | AdminRequest::NodeRemove { .. }
                 | AdminRequest::ChooseGeneration
                 | AdminRequest::Pin { .. }
@@ -97,6 +98,7 @@ impl Request {
                 | AdminRequest::MessageFind(_)
                 | AdminRequest::MessageFindNamed { .. }
                 | AdminRequest::MessageList(_)
+                | AdminRequest::MessageInventory(_)
                 | AdminRequest::History(_)
                 | AdminRequest::Overview(_)
                 | AdminRequest::Identify
@@ -150,6 +152,7 @@ impl Request {
                             | AdminRequest::TrialEnd { .. }
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
+                            | AdminRequest::MessageActivate(_)
                             | AdminRequest::BackupFollowed(_)
                             // It makes the nodes send all clients away, also its own.
                             | AdminRequest::ClockAccept(_)

@@ -137,6 +137,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
             Need::DeadLetters(address)
         }
         AdminRequest::MessageList(query) => need_of_list(query),
+        AdminRequest::MessageInventory(query) => admin_of(&query.address),
+        AdminRequest::MessageActivate(activations) => admin_of(&activations.address),
         AdminRequest::ConsumerDied(DeathReport { address, group, .. }) => {
             Need::InGroup(&[Verb::Settle], address, group)
         }

@@ -219,6 +219,9 @@ impl Leader {
             ShardRequest::List(query) => {
                 self.find(cx, shard, requester, |it, now| it.data().list(&query, now))
             }
+            ShardRequest::Inventory(query) => {
+                self.find(cx, shard, requester, |it, _| it.data().inventory(&query))
+            }
             ShardRequest::Watch(request) => self.watches.serve(cx, shard, requester, request),
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))

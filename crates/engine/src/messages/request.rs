@@ -126,6 +126,8 @@ variants! {
         SearchName(Address, DedupHash) = 45,
         /// List messages by their state.
         List(MessageQuery) = 44,
+        /// List all messages of an address. From data format 4 on.
+        Inventory(swarmmq_admin::transfer::InventoryQuery) = 60,
         /// One step of a watch of the catalog. Only for the cluster shard, from data format 4 on.
         Watch(WatchRequest) = 47,
     }

@@ -65,6 +65,10 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::AddressMakeEphemeral(address) => ("address ephemeral", address.to_string()),
         AdminRequest::MessageCancel(it) => ("message cancel", format!("{} {}", it.address, it.id)),
         AdminRequest::MessageRun(it) => ("message run", format!("{} {}", it.address, it.id)),
+        // It has one for each thousand messages. An empty one begins it.
+        AdminRequest::MessageActivate(it) if it.messages.is_empty() => {
+            ("load", it.address.to_string())
+        }
         // It changes nothing, but it reads everything.
         AdminRequest::Export(ExportRequest { step: ExportStep::Begin { .. }, .. }) => {
             ("backup", "*".to_owned())

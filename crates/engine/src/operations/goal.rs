@@ -8,6 +8,7 @@ use swarmmq_admin::{
     group::{ControlChange, GroupRequest},
     message::MessageQuery,
     request::{AdminRequest, ClockCount},
+    transfer::InventoryQuery,
     watch::WatchRequest,
 };
 use swarmmq_catalog::{address_moves::LatestMove, event::CatalogEvent};
@@ -111,6 +112,8 @@ pub(super) enum Goal {
     Depart(Departure),
     Search(Sought),
     List(MessageQuery),
+    /// List all messages of an address in one shard.
+    Inventory(InventoryQuery),
     /// Commit an event about one message, in its shard.
     Single(ShardId, Event),
     DeadLetters(DeadLetterRequest),
@@ -135,6 +138,7 @@ impl Goal {
                 | Self::Watch(_)
                 | Self::Search(..)
                 | Self::List(_)
+                | Self::Inventory(_)
                 | Self::PurgeLost { dry_run: true, .. }
                 | Self::DeadLetters(DeadLetterRequest::List { .. })
         )
@@ -233,6 +237,10 @@ impl Goal {
             Self::Search(sought) => search(cx, sought, phase, is_fresh),
             Self::List(query) => {
                 let request = ShardRequest::List(query.clone());
+                send_once(cx, (&query.address, query.shard), request, phase)
+            }
+            Self::Inventory(query) => {
+                let request = ShardRequest::Inventory(query.clone());
                 send_once(cx, (&query.address, query.shard), request, phase)
             }
             Self::Single(shard, event) => match cx.shards.find_data(*shard) {

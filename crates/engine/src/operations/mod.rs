@@ -669,6 +669,7 @@ impl Operation {
             }
             Goal::Search(_) => return self.found(cx),
             Goal::List(_) => return self.forward(cx, AdminResponse::Messages),
+            Goal::Inventory(_) => return self.forward(cx, AdminResponse::Inventory),
             Goal::Export(_) => return self.forward(cx, AdminResponse::Export),
             Goal::Watch(_) => return self.forward(cx, AdminResponse::Watch),
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name }) => {

@@ -45,6 +45,8 @@ use crate::{context::Context, messages::action::Identity, rights, wording::name_
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
 const TOKEN_TIME_MAX: Duration = Duration::from_hours(366 * 24);
+const TRANSFERS_NEED_FORMAT: &str =
+    "dumps and their loads need data format 4\nnext: `swarmmq upgrade finalize`";
 
 /// What the operator wants to achieve. `Err`: the request is invalid, with the reason.
 #[expect(clippy::too_many_lines, reason = "a table with one arm for each request")]
@@ -93,6 +95,13 @@ pub(super) fn goal_of(
         AdminRequest::MessageList(query) => Goal::List(query),
         AdminRequest::MessageCancel(it) => Goal::Single(it.shard, Event::Cancelled(it)),
         AdminRequest::MessageRun(it) => Goal::Single(it.shard, Event::Expedited(it)),
+        AdminRequest::MessageInventory(_) | AdminRequest::MessageActivate(_)
+            if cx.shards.catalog().members.format < swarmmq_admin::format::FOURTH =>
+        {
+            return Err((Code::Version, TRANSFERS_NEED_FORMAT.to_owned()));
+        }
+        AdminRequest::MessageInventory(query) => Goal::Inventory(query),
+        AdminRequest::MessageActivate(it) => Goal::Single(it.shard, Event::Activated(it)),
         AdminRequest::ProducerTakeOver { name } => {
             Goal::Catalog(CatalogEvent::ProducerEpochIssued { name })
         }

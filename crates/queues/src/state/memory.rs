@@ -78,7 +78,7 @@ pub struct DeadLetterGrants(pub BTreeMap<Option<Owner>, u64>);
 impl DeadLetterGrants {
     /// Takes the memory for `count` letters of the message at `offset`, if any is left.
     fn take(&mut self, queue: &Queue, offset: Offset, count: usize) -> bool {
-        let owner = queue.messages.get(offset.0).map(|message| message.owner);
+        let owner = queue.stored(offset.0).map(|message| message.owner);
         let is_granted = [None, owner].iter().all(|of| self.0.get(of) != Some(&0));
         for of in [None].into_iter().chain(owner.map(Some)).filter(|_| is_granted) {
             let bytes = count as u64 * DEAD_LETTER_MEMORY_BYTES;
@@ -106,6 +106,15 @@ impl DeadLetterGrants {
     pub fn forbids(&mut self, state: &State, event: &Event) -> bool {
         let Event::DeadLettered { address, offset, .. } = event else { return false };
         state.queues.get(address).is_some_and(|queue| !self.take(queue, *offset, 1))
+    }
+
+    /// Whether `event` would activate messages as dead letters that there is no memory for.
+    pub fn forbids_activation(&mut self, state: &State, event: &Event) -> bool {
+        let Event::Activated(all) = event else { return false };
+        let Some(queue) = state.queues.get(&all.address) else { return false };
+        let letters = all.messages.iter().filter(|it| it.given_up.is_some());
+        let mut new = letters.filter(|it| queue.delayed.contains(it.accepted_as.0));
+        !new.all(|letter| self.take(queue, letter.accepted_as, 1))
     }
 
     /// Does both for the use of a receipt. `Err`: it is forbidden.

@@ -22,6 +22,7 @@ mod random_tests;
 mod receipts;
 mod search;
 mod timing;
+mod transfer;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -234,6 +235,7 @@ impl State {
             Event::Evicted { address } => self.evict(address, facts),
             Event::Cancelled(message) => self.cancel(message, facts),
             Event::Expedited(message) => self.expedite(message, facts),
+            Event::Activated(activations) => self.activate(activations, facts),
             Event::Lost { address, offsets } => self.purge_lost(address, offsets, facts),
             Event::GroupControlled { address, group, revision, controls } => {
                 facts.push(Fact::Ready(address.clone()));

@@ -34,7 +34,7 @@ pub(crate) type Found<'a> = (&'a Queue, u64, Cow<'a, Message>);
 const SCANNED_MAX: usize = 4_096;
 
 /// Describes the dead letter at `offset`.
-fn progress_of(dead: &DeadLetter, offset: u64) -> GroupProgress {
+pub(super) fn progress_of(dead: &DeadLetter, offset: u64) -> GroupProgress {
     GroupProgress {
         group: dead.group.clone(),
         state: MessageState::DeadLetter,

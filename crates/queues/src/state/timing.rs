@@ -38,9 +38,21 @@ impl State {
     }
 
     fn end_delay(&mut self, address: &Address, offset: u64) {
+        self.end_delay_with(address, offset, None);
+    }
+
+    /// Moves a delayed message to the tail of its queue. `expires_at` replaces its time to live.
+    pub(super) fn end_delay_with(
+        &mut self,
+        address: &Address,
+        offset: u64,
+        expires_at: Option<WallTime>,
+    ) {
         let (mut message, next) =
             (self.queues[address].delayed.at(offset).into_owned(), self.next_offset);
-        message.timing.as_mut().expect("it is delayed").due_at = None;
+        let timing = message.timing.as_mut().expect("it is delayed");
+        timing.due_at = None;
+        timing.expires_at = expires_at.or(timing.expires_at);
         if !self.bugs.has(Bug::AgeWhileDelayed) {
             message.published_at = self.time;
         }

@@ -54,6 +54,12 @@ impl Requests<'_> {
         let data = self.state;
         let result = match command {
             _ if command.format() > self.proposals.format => Err(Code::Version),
+            _ if command
+                .event()
+                .is_some_and(|it| self.letters.forbids_activation(self.state, it)) =>
+            {
+                Err(Code::MemoryFull)
+            }
             Command::Catalog(_) if !self.is_clusters => Err(Code::UnknownShard),
             Command::Catalog(_) => return self.proposals.push(&command, ticket),
             Command::Queues(mut it) => self.letters.check_receipt(data, &mut it).map(|()| it),
