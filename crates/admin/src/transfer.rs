@@ -53,7 +53,7 @@ record! {
 
 record! {
     /// Response to an [`InventoryQuery`].
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct InventoryPage {
         /// The groups of the address.
         pub groups: Vec<GroupName>,

@@ -330,7 +330,9 @@ fn scheduled_rosters_are_due_when_their_overlaps_end_and_any_other_roster_discar
         access.apply(WallTime(1000), &event)
     };
     assert_eq!(schedule(4, &[]), Outcome::Refused(Code::Exists));
-    assert_eq!([schedule(3, &["b"]), schedule(3, &["b"]), schedule(4, &[])], [Outcome::Done; 3]);
+    for (version, overlapping) in [(3, &["b"][..]), (3, &["b"]), (4, &[])] {
+        assert_eq!(schedule(version, overlapping), Outcome::Done);
+    }
     let due = |access: &Access| access.next_scheduled().map(|(next, at)| (next.version(), at.0));
 
     assert_eq!(due(&access), Some((3, 1050)));

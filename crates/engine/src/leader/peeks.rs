@@ -14,6 +14,7 @@ use swarmmq_queues::{
     message::Message,
     queue::Queue,
     settings::{Start, start_of},
+    state::State,
 };
 use swarmmq_replica::shard::{Response, Work, set::ShardIndex};
 
@@ -46,6 +47,16 @@ fn peeked_messages<'a>(
     all.filter(|(offset, message)| !(message.is_redriven && queue.is_double(*offset)))
 }
 
+/// The first `count` messages that `frame` asks for, and where to continue if none is returned.
+fn scan(state: &State, frame: &Peek, count: usize) -> (Vec<(u64, Message)>, u64) {
+    let queue = state.queues.get(&frame.address);
+    let all = queue.into_iter().flat_map(|queue| peeked_messages(queue, frame, state.next_offset));
+    let found = Vec::from_iter(all.take(count).map(|(offset, it)| (offset, it.into_owned())));
+    // Those who follow the address continue from its end.
+    let end = queue.filter(|_| found.is_empty()).map_or(0, Queue::end);
+    (found, frame.from_offset.0.max(end))
+}
+
 fn is_letter_of(groups: &BTreeSet<GroupName>, message: &Message) -> bool {
     message.dead.as_ref().is_some_and(|dead| groups.contains(&dead.group))
 }
@@ -69,25 +80,13 @@ impl Leader {
         if positions::is_gone(cx.shards[index].data(), &frame.address, frame.start.map(start_of)) {
             return self.reply(cx, requester, Response::Refused(Code::PositionGone));
         }
-        let next_offset = cx.shards[index].data().next_offset;
         let mut items = Vec::new();
         let mut bytes = 0;
-        let mut next = frame.from_offset.0;
         let mut work = Work::default();
         let mut failed = None;
         let count_max = usize::from(frame.messages_max.clamp(1, MESSAGES_MAX));
         let scanned_max = if groups.is_some() { usize::from(MESSAGES_MAX) } else { count_max };
-        let queue = cx.shards[index].data().queues.get(&frame.address);
-        let found: Vec<_> = queue
-            .into_iter()
-            .flat_map(|queue| peeked_messages(queue, &frame, next_offset))
-            .take(scanned_max + 1)
-            .map(|(offset, it)| (offset, it.into_owned()))
-            .collect();
-        if found.is_empty() {
-            // Those who follow the address continue from there.
-            next = next.max(queue.map_or(0, Queue::end));
-        }
+        let (found, mut next) = scan(cx.shards[index].data(), &frame, scanned_max + 1);
         let mut end = found.len() <= scanned_max;
         for (offset, message) in found {
             let Message { place, length, crc, .. } = message;

@@ -164,14 +164,12 @@ fn combine(cx: &Context, request: &AdminRequest, views: Vec<Bytes>) -> Result<Ad
     if matches!(request, AdminRequest::SettingList) {
         return Ok(AdminResponse::Settings(catalog.settings().as_text()));
     }
-    if matches!(request, AdminRequest::Access(AccessRequest::Overlaps)) {
-        return Ok(AdminResponse::Overlaps(cx.shards.catalog().access.overlaps.clone()));
-    }
-    if matches!(request, AdminRequest::Access(AccessRequest::GetRoster)) {
-        return Ok(AdminResponse::Roster(super::keys::roster_state(cx).into()));
-    }
-    if matches!(request, AdminRequest::Access(_)) {
-        return Ok(rights::principals(cx.shards.catalog(), |owner| cx.stored_bytes(owner)));
+    if let AdminRequest::Access(request) = request {
+        return Ok(match request {
+            AccessRequest::Overlaps => AdminResponse::Overlaps(catalog.access.overlaps.clone()),
+            AccessRequest::GetRoster => AdminResponse::Roster(super::keys::roster_state(cx).into()),
+            _ => rights::principals(catalog, |owner| cx.stored_bytes(owner)),
+        });
     }
     if matches!(request, AdminRequest::Group(_)) {
         return backlog::fullest(views);

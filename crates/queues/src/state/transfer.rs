@@ -31,7 +31,12 @@ const PAIRS_MAX: usize = 1 << 15;
 impl State {
     /// One page of the messages that `query` selects. Cost: a bounded number of lookups.
     pub fn inventory(&self, query: &InventoryQuery) -> InventoryPage {
-        let mut page = InventoryPage { end_offset: Offset(self.next_offset), ..Default::default() };
+        let mut page = InventoryPage {
+            groups: Vec::new(),
+            items: Vec::new(),
+            next_offset: None,
+            end_offset: Offset(self.next_offset),
+        };
         let Some(queue) = self.queues.get(&query.address) else { return page };
         page.groups = queue.groups.keys().cloned().collect();
         let dead_address = query.address.dead_letter().filter(|dead| *dead != query.address);
