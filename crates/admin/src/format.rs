@@ -16,11 +16,16 @@ pub const FIRST: u8 = 3;
 /// The format after [`FIRST`]. No release has it yet, so every new event belongs to it.
 pub const FOURTH: u8 = 4;
 
+/// The way forward for the formats before [`FIRST`].
+const MOVE: &str = "docs/guides/move-from-0.1.md takes its messages into a new cluster";
+
 /// Says that something is in a `format` which this build does not read, after its name.
 pub fn unreadable(format: u8) -> String {
     let Formats { oldest, newest } = Formats::THIS_BUILD;
     if format < FIRST {
-        format!("is from release 0.1.0 (data format {format}), which no later release reads")
+        format!(
+            "is from release 0.1.0 (data format {format}), which no later release reads; {MOVE}"
+        )
     } else {
         format!("has data format {format}, and this build reads {oldest} to {newest}")
     }

@@ -86,7 +86,9 @@ impl std::error::Error for LoadError {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// It has tokens and shared keys.
-    #[error("it is from release 0.1.0, which no later release reads")]
+    #[error(
+        "it is from release 0.1.0, which no later release reads; see docs/guides/move-from-0.1.md"
+    )]
     Retired,
     /// Two keyrings name different master keys.
     #[error("the keyrings belong to different clusters")]

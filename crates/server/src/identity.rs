@@ -303,9 +303,7 @@ fn check_format(data: &Path, identity: &str) -> Result<(), StartError> {
     let Ok(Readable { format }) = toml::from_str(identity) else { return Ok(()) };
     let next = match format {
         _ if Formats::THIS_BUILD.include(format) => return Ok(()),
-        ..format::FIRST => {
-            "receive its messages with release 0.1.0, then use an empty data directory"
-        }
+        ..format::FIRST => "export its messages as that page says, and use an empty data directory",
         _ if format < Formats::THIS_BUILD.oldest => "install the release in between first",
         _ => {
             "start the release that ran here last, or a newer one: `swarmmq upgrade finalize` ended the way back"

@@ -205,9 +205,8 @@ def a_backlog_moves_in_order():
         for number in range(12):
             names = {"MessageGroupId": "g", "MessageDeduplicationId": str(number)} if attributes else {}
             old.send_message(QueueUrl=queue, MessageBody=str(number), MessageAttributes=colour, **names)
-    target = {"NEW_ENDPOINT": os.environ["AWS_ENDPOINT_URL_SQS"], "NEW_KEY": "any", "NEW_SECRET": "any"}
-    shell("python3 drain.py backlog & python3 drain.py backlog.fifo; wait $!", SIGNED | target)
     for queue, address, arrange in [("backlog", "backlog", sorted), ("backlog.fifo", "-fifo.backlog", list)]:
+        shell(f"swarmmq load --from sqs://{queue} --to sqs.{address}", SIGNED)
         assert (stored(old, queue), stored(new, queue)) == (0, 12)
         moved = [json.loads(line) for line in shell(f"swarmmq recv sqs.{address} -n 12 --json 2>/dev/null").splitlines()[:12]]
         assert arrange(int(message["body"]) for message in moved) == list(range(12)), moved

@@ -167,7 +167,8 @@ fn the_files_of_release_0_1_0_are_refused_by_name_and_stay_as_they_are() {
     ] {
         let output = run(&dev, &command);
         exits(&output, 2);
-        assert!(errors(&output).contains("release 0.1.0"), "{}", errors(&output));
+        let said = errors(&output);
+        assert!(said.contains("release 0.1.0") && said.contains("move-from-0.1.md"), "{said}");
     }
     let restore = run(&old, &format!("dev up --nodes 1 --restore {backups} --keys-from {keys}"));
     fails(&restore, 2, &["release 0.1.0"]);
@@ -180,7 +181,7 @@ fn the_files_of_release_0_1_0_are_refused_by_name_and_stay_as_they_are() {
     fs::rename(old.path("keys/node-1/data"), &data).unwrap();
     let before = checksums(&data);
     let start = dev.run(&["node", "--config", config.to_str().unwrap()]);
-    fails(&start, 7, &["release 0.1.0", "nothing was changed"]);
+    fails(&start, 7, &["release 0.1.0", "move-from-0.1.md", "nothing was changed"]);
     assert!(before.contains(".seg") && checksums(&data) == before);
 }
 
