@@ -79,8 +79,8 @@ macro_rules! record {
 ///
 /// Fields and `check` are those of [`record!`]; a variant has at most three fields without names.
 /// `Inner(Other) = 4..=9` gives a range of numbers to another such enum, and adds no byte to it.
-/// An unknown number is refused as [`Unsupported`](crate::DecodeError::Unsupported). A number that
-/// is used twice does not compile:
+/// `| 20..=29` after it gives a second range. An unknown number is refused as
+/// [`Unsupported`](crate::DecodeError::Unsupported). A number that is used twice does not compile:
 ///
 /// ```compile_fail,E0081
 /// swarmmq_codec::variants! { enum Twice { One = 1, Other = 1 } }
@@ -96,7 +96,7 @@ macro_rules! variants {
             $({$(
                 $(#[$field_meta:meta])* $field:ident: $of:ty $([max $max:expr])? $(= $value:expr)?
             ),* $(,)?})?
-            = $number:literal $(..= $last:literal)?
+            = $number:literal $(..= $last:literal)? $(| $more:literal ..= $more_last:literal)?
         ),* $(,)?}
         $(check $check:expr;)?
     ) => {
@@ -137,7 +137,7 @@ macro_rules! variants {
 
             fn read(reader: &mut $crate::Reader) -> Result<Self, $crate::DecodeError> {
                 let read = match *reader.peek().first().ok_or($crate::DecodeError::Truncated)? {
-                    $($number $(..= $last)? => {
+                    $($number $(..= $last)? $(| $more..=$more_last)? => {
                         $crate::step!(unless $($last)? { reader.u8()? });
                         Self::$variant
                         $((

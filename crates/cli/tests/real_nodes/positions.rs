@@ -103,7 +103,7 @@ fn a_follower_of_an_empty_address_gets_what_is_sent_after_a_move() {
     run(&dev, "address create a");
     let mut command = dev.command(&["recv", "a", "--peek", "--follow", "-n1", "--timeout", "60s"]);
     let mut follower = Running(command.stdout(Stdio::piped()).spawn().unwrap());
-    let shard = run(&dev, "address info a")["shards"][0]["shard"].as_u64().unwrap();
+    let shard = run(&dev, "address info a")["shards"][0]["id"].as_u64().unwrap();
 
     run(&dev, &format!("address move a --to {}", (shard + 1) % 16));
     run(&dev, "send a hello");
