@@ -540,7 +540,7 @@ mod tests {
         for text in ["publish:a@g", "admin:a@g", "observe:*@g"] {
             assert_eq!(rules.add(text), Err(RuleError::VerbWithoutGroups));
         }
-        for text in ["use:a@", "use:a@g@h", "use:a@*", "use:a@g.h", "use:a@_g"] {
+        for text in ["use:a@", "use:a@g..h", "use:a@*", "use:a@g.h", "use:a@_g"] {
             assert!(matches!(rules.add(text), Err(RuleError::Group(_))), "{text}");
         }
         assert_eq!(rules, Rules::default());

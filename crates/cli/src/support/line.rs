@@ -150,6 +150,7 @@ mod tests {
             address: "a.b",
             sender: "till",
             offset: 7,
+            position: "a.b/0/7".into(),
             attempt: 1,
             published_at: "1970-01-01T00:00:00.000Z".into(),
             ..Line::texts(None, &[], &body, Default::default())
@@ -158,7 +159,7 @@ mod tests {
         Format::Json.put(&mut out, &line, &body);
         assert_eq!(
             String::from_utf8(out).unwrap(),
-            r#"{"id":"i","address":"a.b","sender":"till","key":null,"headers":{},"body":"hello","shard":0,"offset":7,"attempt":1,"redelivered":false,"published_at":"1970-01-01T00:00:00.000Z"}"#.to_owned() + "\n"
+            r#"{"id":"i","address":"a.b","sender":"till","key":null,"headers":{},"body":"hello","shard":0,"offset":7,"position":"a.b/0/7","attempt":1,"redelivered":false,"published_at":"1970-01-01T00:00:00.000Z"}"#.to_owned() + "\n"
         );
     }
 
