@@ -337,7 +337,7 @@ mod tests {
     fn a_group_runs_in_full_if_the_change_affects_its_crates_or_its_own_files() {
         for (file, expected) in [
             ("crates/queues/src/event.rs", "tests:Some nodes sim"),
-            ("crates/server/src/lib.rs", "tests:Some nodes"),
+            ("crates/console/src/actions.rs", "tests:Some nodes observe"),
             ("crates/sqs/src/http.rs", "tests:Some nodes sim sqs"),
             ("fuzz/src/main.rs", "tests:Some sim"),
             ("packaging/chart/values.yaml", "tests pages package"),

@@ -137,6 +137,9 @@ impl Rule {
         if group.is_some() && !matches!(verb, Verb::Consume | Verb::Settle) {
             return Err(RuleError::VerbWithoutGroups);
         }
+        if group.is_some() && matches!(&pattern, Pattern::Under(it) if it.is_dead_letter()) {
+            return Err(RuleError::GroupOfDeadLetters);
+        }
         Ok(Self { verb, pattern, group })
     }
 
@@ -175,6 +178,11 @@ pub enum RuleError {
     /// The verb has nothing to do with groups.
     #[error("only use, consume and settle can name a group")]
     VerbWithoutGroups,
+    /// It would look like a rule for the dead letters of that group.
+    #[error(
+        "a group of a dead-letter queue gets the letters of all groups; a rule for a group of the address covers its own"
+    )]
+    GroupOfDeadLetters,
 }
 
 /// Rules of one principal, at most [`RULES_MAX`](swarmmq_protocol::limits::RULES_MAX).
@@ -540,6 +548,7 @@ mod tests {
         for text in ["publish:a@g", "admin:a@g", "observe:*@g"] {
             assert_eq!(rules.add(text), Err(RuleError::VerbWithoutGroups));
         }
+        assert_eq!(rules.add("use:a.dlq@g"), Err(RuleError::GroupOfDeadLetters));
         for text in ["use:a@", "use:a@g..h", "use:a@*", "use:a@g.h", "use:a@_g"] {
             assert!(matches!(rules.add(text), Err(RuleError::Group(_))), "{text}");
         }

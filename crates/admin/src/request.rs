@@ -88,7 +88,8 @@ variants! {
             /// The longest tolerated wait. `None`: any wait is tolerated.
             wait_max: Option<Duration>,
         } = 112,
-        /// Ends the leases of a consumer as if its direct connection had closed. It can be repeated.
+        /// Ends the leases of a consumer as if its direct connection had closed. It can be
+        /// repeated.
         ConsumerDied(DeathReport) = 113,
         /// Lists one page of the addresses, dead-letter queues and wildcards below a wildcard.
         AddressMatch {
@@ -254,6 +255,20 @@ variants! {
             /// The last group of the page before.
             after: Option<(Address, GroupName)>,
         } = 140,
+        /// Closes a group to all principals but one, as if that had created it.
+        GroupGive {
+            /// Address that the group consumes.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// That principal.
+            to: PrincipalName,
+        } = 141,
+        /// Lists one page of the groups that are closed by their creators.
+        ClosedGroups {
+            /// The last group of the page before.
+            after: Option<(Address, GroupName)>,
+        } = 142,
         /// Asks which shards have lost their majority for good, and what is left of them.
         RecoveryPlan {
             /// Nodes that are lost for good.

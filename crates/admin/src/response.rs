@@ -87,6 +87,8 @@ variants! {
         Principals(Vec<PrincipalInfo>) = 24,
         /// Response to `GroupsOfPrincipal`.
         GroupsOfPrincipal(Vec<(Address, GroupName)>) = 140,
+        /// Response to `ClosedGroups`: each with the principal that it is open to.
+        ClosedGroups(Vec<((Address, GroupName), swarmmq_protocol::principal::PrincipalName)>) = 142,
         /// Response to `RecoveryPlan`: every shard that has lost its majority for good, the cluster
         /// shard first.
         RecoveryPlan(Vec<ShardRecovery>) = 53,

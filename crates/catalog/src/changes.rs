@@ -216,6 +216,7 @@ fn items(event: &CatalogEvent) -> Vec<Item<'_>> {
         | CatalogEvent::MetadataSet { .. }
         | CatalogEvent::AddressMadeEphemeral { .. }
         | CatalogEvent::GroupWaitLimited { .. }
+        | CatalogEvent::GroupGiven { .. }
         | CatalogEvent::OwnSettingsChanged(_)
         | CatalogEvent::AddressMoveBegun { .. }
         | CatalogEvent::ProducerEpochIssued { .. } => Vec::new(),

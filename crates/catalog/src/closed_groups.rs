@@ -4,7 +4,7 @@
 //! all but its creator, if that was no administrator of the address. Groups from before data format
 //! 4 have no such creator. Not here: the verbs that a request needs.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Bound};
 
 use swarmmq_admin::{
     access::{Pattern, Rules, Verb},
@@ -12,9 +12,11 @@ use swarmmq_admin::{
 };
 use swarmmq_codec::record;
 use swarmmq_protocol::{
+    error::Code,
     id::{Address, GroupName},
     principal::PrincipalName,
 };
+use swarmmq_queues::outcome::Outcome;
 
 use crate::{Catalog, access::Owned, inheritance::wildcards_above};
 
@@ -51,6 +53,30 @@ impl ClosedGroups {
         self.closed_at
     }
 
+    /// The groups after `after`, in order, each with the principal that it is open to.
+    pub fn after<'a>(
+        &'a self,
+        after: Option<&'a (Address, GroupName)>,
+    ) -> impl Iterator<Item = (&'a Address, &'a GroupName, &'a PrincipalName)> {
+        let first = after.map_or(Bound::Unbounded, |(address, _)| Bound::Included(address));
+        let addresses = self.creators.range::<Address, _>((first, Bound::Unbounded));
+        let all = addresses.flat_map(|(at, groups)| groups.iter().map(move |it| (at, it.0, it.1)));
+        all.filter(move |(at, group, _)| after.is_none_or(|it| (*at, *group) > (&it.0, &it.1)))
+    }
+
+    /// The creators of `group` at the addresses of a wildcard. None for another address.
+    fn creators_below<'a>(
+        &'a self,
+        wildcard: &'a Address,
+        group: &'a GroupName,
+    ) -> impl Iterator<Item = &'a PrincipalName> {
+        let below = wildcard.wildcard_prefix().into_iter().flat_map(|prefix| {
+            let later = self.creators.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            later.take_while(move |(address, _)| address.as_str().starts_with(prefix))
+        });
+        below.filter(|(at, _)| wildcard.matches(at)).filter_map(|(_, groups)| groups.get(group))
+    }
+
     fn creator(&self, address: &Address, group: &GroupName) -> Option<&PrincipalName> {
         self.creators.get(address)?.get(group)
     }
@@ -78,7 +104,7 @@ impl ClosedGroups {
 
 impl Catalog {
     /// What keeps the principal `name` with `rules` from a group, which need not exist yet.
-    /// Cost: O(rules that name a group of this name).
+    /// Cost: O(rules that name a group of this name), and for a wildcard O(its closed groups).
     pub fn barrier(
         &self,
         name: &str,
@@ -105,7 +131,42 @@ impl Catalog {
             Some(_) => self.closed_groups.creator(address, group),
             None => self.creator_at_wildcard(address, group),
         };
-        creator.filter(|creator| creator.as_str() != name).map(|_| Barrier::Created)
+        let mut creators =
+            creator.into_iter().chain(self.closed_groups.creators_below(address, group));
+        creators.any(|creator| creator.as_str() != name).then_some(Barrier::Created)
+    }
+
+    /// Whether a group is closed to others, and the principal `name` with `rules` may settle in it.
+    pub fn is_own_group(
+        &self,
+        name: &str,
+        rules: &Rules,
+        address: &Address,
+        group: &GroupName,
+    ) -> bool {
+        let is_closed = rules.name_group(address.as_str(), group)
+            || self.closed_groups.creator(address, group).is_some();
+        is_closed
+            && rules.allow_in_group(Verb::Settle, address.as_str(), group)
+            && self.barrier(name, rules, address, group).is_none()
+    }
+
+    /// Closes a group as if the principal `name` had created it.
+    pub(crate) fn give_group(
+        &mut self,
+        address: &Address,
+        group: &GroupName,
+        name: &PrincipalName,
+    ) -> Outcome {
+        if self.group(address, group).is_none() {
+            return Outcome::Refused(Code::NoSuchGroup);
+        }
+        if !self.access.principals.contains_key(name) {
+            return Outcome::Refused(Code::NoSuchPrincipal);
+        }
+        self.revision += 1;
+        self.closed_groups.close(address, group, name.clone(), self.revision);
+        Outcome::Done
     }
 
     /// Whether `address` has a group with a barrier for that principal, or a rule names one.

@@ -147,6 +147,15 @@ variants! {
             /// `None`: any wait is tolerated.
             wait_max: Option<Duration>,
         } = 25,
+        /// A group was closed to all principals but one.
+        GroupGiven {
+            /// Address that the group consumes.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// That principal.
+            to: swarmmq_protocol::principal::PrincipalName,
+        } = 141,
         /// A group was removed.
         GroupDropped {
             /// Address that the group consumed.
@@ -203,6 +212,7 @@ impl CatalogEvent {
             Self::AddressMadeEphemeral { .. }
             | Self::GroupDefined { start: Some(Start::Position(_)), .. }
             | Self::GroupWaitLimited { .. }
+            | Self::GroupGiven { .. }
             | Self::OwnSettingsChanged(_) => format::FOURTH,
             #[cfg(feature = "planted-bugs")]
             Self::AddressCreated { address, .. } if address.as_str() == NEXT_FORMAT_ADDRESS => {

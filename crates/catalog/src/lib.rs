@@ -381,6 +381,7 @@ impl Catalog {
             CatalogEvent::GroupWaitLimited { address, group, wait_max } => {
                 self.limit_wait(address, group, *wait_max)
             }
+            CatalogEvent::GroupGiven { address, group, to } => self.give_group(address, group, to),
             CatalogEvent::GroupDropped { address, group } => self.drop_group(address, group),
             CatalogEvent::Used { of, is_used } => self.note_usage(time, of, *is_used),
             CatalogEvent::Expired(of) => self.expire(time, of),

@@ -181,6 +181,7 @@ fn subject_of(event: &CatalogEvent) -> Option<Subject<'_>> {
         CatalogEvent::GroupDefined { address, group, .. }
         | CatalogEvent::GroupControlled { address, group, .. }
         | CatalogEvent::GroupWaitLimited { address, group, .. }
+        | CatalogEvent::GroupGiven { address, group, .. }
         | CatalogEvent::GroupDropped { address, group } => Some((address, Some(group))),
         CatalogEvent::Used { of: (address, group), .. }
         | CatalogEvent::Expired((address, group)) => Some((address, group.as_ref())),

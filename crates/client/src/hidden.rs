@@ -84,6 +84,7 @@ mod tests {
             published_at: WallTime(0),
             dead_reason: String::new(),
             origin: None,
+            is_peeked_letter: false,
         };
         // Each secret of the keyring starts with the canary, followed by a distinct number.
         let mut number = 0;

@@ -135,7 +135,8 @@ impl Message {
         self
     }
 
-    /// For `restore` and `load`: marks it as a copy. Its deduplication key must name the copied message.
+    /// For `restore` and `load`: marks it as a copy. Its deduplication key must name the copied
+    /// message.
     #[doc(hidden)]
     #[must_use]
     pub fn copy_of(self, origin: Origin) -> Self {
@@ -272,12 +273,16 @@ pub struct Seen {
     pub dead_reason: String,
     /// The message that `swarmmq restore` or `load` has copied to make this one.
     pub origin: Option<Origin>,
+    /// It is stored in the dead-letter queue of `address`.
+    pub(crate) is_peeked_letter: bool,
 }
 
 impl Seen {
     /// Where it is stored. Store that with your data, and resume [after it](Position::after).
     pub fn position(&self) -> Position {
-        Position { address: self.address.clone(), shard: self.shard, offset: self.offset }
+        let suffix = if self.is_peeked_letter { ".dlq" } else { "" };
+        let address = format!("{}{suffix}", self.address);
+        Position { address, shard: self.shard, offset: self.offset }
     }
 
     /// The message with this row and content, at its place in `address`.
@@ -303,6 +308,7 @@ impl Seen {
             delivery,
             dead_reason,
             origin: opened.origin.map(|it| *it),
+            is_peeked_letter: false,
         }
     }
 }

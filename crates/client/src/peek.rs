@@ -93,8 +93,9 @@ impl SwarmMq {
 
     /// Like [`SwarmMq::peek_pages`], but waits for further messages instead of ending.
     ///
-    /// It keeps no message from being deleted. If one is gone before it is read, a page fails with
-    /// code `position_gone`: give the address a [minimum age](crate::AddressOptions::min_age).
+    /// It keeps no message from being deleted. If one after the starting position, or a new one, is
+    /// gone before it is read, a page fails with code `position_gone`: give the address a
+    /// [minimum age](crate::AddressOptions::min_age).
     ///
     /// ```
     /// # use swarmmq_client::Message;
@@ -188,9 +189,9 @@ impl Peeking {
             }
             self.cursors.pop_front();
             if self.follows {
-                self.cursors.push_back(self.advanced(cursor, next));
+                self.cursors.push_back(self.advanced(cursor, next, end));
             } else if !end {
-                self.cursors.push_front(self.advanced(cursor, next));
+                self.cursors.push_front(self.advanced(cursor, next, end));
             }
             messages.truncate(self.left);
             self.left -= messages.len();
@@ -212,11 +213,11 @@ impl Peeking {
         Ok(())
     }
 
-    /// The cursor at offset `next`. Where no message may be missed, it names the last position, so
-    /// that the node refuses a gap.
-    fn advanced(&self, cursor: Cursor, next: Offset) -> Cursor {
+    /// The cursor at offset `next`. From a position or from the end on, it names the last position,
+    /// so that the node refuses a gap.
+    fn advanced(&self, cursor: Cursor, next: Offset, is_at_end: bool) -> Cursor {
         let mut start = cursor.start;
-        if self.follows || matches!(start, Some(StartAt::Position(_))) {
+        if is_at_end || matches!(start, Some(StartAt::Position(_))) {
             let address = self.address.to_string();
             let last = next.0.checked_sub(1).map(Offset);
             start = last.map(|offset| Position { address, shard: cursor.shard, offset }.after());

@@ -51,7 +51,7 @@ pub(crate) fn steps(sides: Sides<'_>, options: Options<'_>) -> Result<Vec<Step>>
     }
     put_in_order(&mut steps);
     for (name, table) in &wanted.principals {
-        let planned = principals::steps(name, table, present.principals.get(name), options);
+        let planned = principals::steps(sides, name, table, options);
         steps.extend(planned.map_err(|error| error.about(name))?);
     }
     Ok(steps)

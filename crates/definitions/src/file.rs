@@ -99,6 +99,9 @@ pub(crate) struct PrincipalDefinition {
     /// It must show one. A file cannot change that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) certificate: bool,
+    /// Groups that are closed to all others, as `ADDRESS@GROUP`. A file opens none.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) groups: BTreeSet<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) quotas: BTreeMap<String, Scalar>,
 }

@@ -7,7 +7,7 @@ use swarmmq_protocol::principal::{PrincipalName, ROOT};
 
 use crate::{
     error::{Error, Result},
-    file::PrincipalDefinition,
+    file::{Definitions, PrincipalDefinition, Sides},
     options::Options,
     step::{AccessAction, Step},
     values,
@@ -15,11 +15,12 @@ use crate::{
 
 /// The steps that give the principal `name` its completed table.
 pub(crate) fn steps(
+    sides: Sides<'_>,
     name: &str,
     wanted: &PrincipalDefinition,
-    has: Option<&PrincipalDefinition>,
     options: Options<'_>,
 ) -> Result<Vec<Step>> {
+    let has = sides.present.principals.get(name);
     let principal = parse_name(name)?;
     if wanted.certificate != has.is_some_and(|has| has.certificate) {
         let message = "the file and the cluster differ in whether it must show a certificate";
@@ -39,6 +40,17 @@ pub(crate) fn steps(
             vec![AccessAction::Add { allow: rules.into_iter().collect(), quotas, keyring }]
         }
     };
+    for text in wanted.groups.iter().filter(|it| has.is_none_or(|has| !has.groups.contains(*it))) {
+        let (address, group) = values::group_at(text).map_err(Error::invalid)?;
+        let has_group = |side: &Definitions| {
+            let table = side.addresses.get(address.as_str());
+            table.is_some_and(|table| table.groups.contains_key(group.as_str()))
+        };
+        if !has_group(sides.wanted) && !has_group(sides.present) {
+            return Err(Error::invalid(format!("there is no table for the group {text}")));
+        }
+        actions.push(AccessAction::Give(address, group));
+    }
     let is_enabled = has.and_then(|has| has.enabled).unwrap_or(true);
     if wanted.enabled == Some(!is_enabled) {
         actions.push(if is_enabled { AccessAction::Disable } else { AccessAction::Enable });

@@ -1,6 +1,6 @@
 //! What a cluster has, collected from its responses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use swarmmq_admin::{
     access::PrincipalInfo,
@@ -10,7 +10,11 @@ use swarmmq_admin::{
     settings::Setting,
     trial::SettingView,
 };
-use swarmmq_protocol::{id::Address, time::format_duration};
+use swarmmq_protocol::{
+    id::{Address, GroupName},
+    principal::PrincipalName,
+    time::{WallTime, format_duration},
+};
 
 use crate::{
     address_settings::options,
@@ -28,6 +32,8 @@ pub struct State {
     pub(crate) listed: Vec<Address>,
     /// `None`: the cluster does not record them.
     pub(crate) own_settings: Option<BTreeMap<Address, SettingNames>>,
+    /// The end of the latest pause of each group that has had one.
+    pauses: BTreeMap<(Address, GroupName), WallTime>,
 }
 
 impl State {
@@ -40,7 +46,7 @@ impl State {
         listed: Vec<Address>,
         own_settings: Option<BTreeMap<Address, SettingNames>>,
     ) -> Self {
-        Self { tables: Definitions::default(), listed, own_settings }
+        Self { tables: Definitions::default(), listed, own_settings, pauses: BTreeMap::new() }
     }
 
     /// Adds an address or a wildcard, with its groups.
@@ -48,6 +54,15 @@ impl State {
         let own = self.own_settings.as_ref().and_then(|all| all.get(&info.address));
         let table = address_table(info, own.copied().unwrap_or_default());
         self.tables.addresses.insert(info.address.to_string(), table);
+        for group in info.groups.iter().filter(|it| it.controls.paused_until > WallTime(0)) {
+            let name = (info.address.clone(), group.name.clone());
+            self.pauses.insert(name, group.controls.paused_until);
+        }
+    }
+
+    /// The groups that are paused at `now`.
+    pub fn paused_at(&self, now: WallTime) -> impl Iterator<Item = &(Address, GroupName)> {
+        self.pauses.iter().filter(move |(_, until)| now < **until).map(|(name, _)| name)
     }
 
     /// Adds a principal.
@@ -59,9 +74,20 @@ impl State {
             allow: Some(principal.rules.0.iter().map(ToString::to_string).collect()),
             enabled: (!principal.enabled).then_some(false),
             certificate: principal.needs_certificate,
+            groups: BTreeSet::new(),
             quotas: quotas.collect(),
         };
         self.tables.principals.insert(principal.name.to_string(), table);
+    }
+
+    /// Notes that a group is closed to all but one principal. It counts if both were added.
+    pub fn add_closed_group(&mut self, address: &Address, group: &GroupName, to: &PrincipalName) {
+        let table = self.tables.addresses.get(address.as_str());
+        if table.is_some_and(|table| table.groups.contains_key(group.as_str()))
+            && let Some(principal) = self.tables.principals.get_mut(to.as_str())
+        {
+            principal.groups.insert(format!("{address}@{group}"));
+        }
     }
 
     /// Adds a setting of the cluster.

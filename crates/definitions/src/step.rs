@@ -107,6 +107,8 @@ pub enum AccessAction {
     Deny(Vec<String>),
     /// `access quota`.
     Quota(Vec<(Quota, u64)>),
+    /// `access give`.
+    Give(Address, GroupName),
     /// `access enable`.
     Enable,
     /// `access disable`.
@@ -279,6 +281,9 @@ impl AccessAction {
             Self::Allow(rules) => Verb { verb: "allow", options: rules.clone() },
             Self::Deny(rules) => Verb { verb: "deny", options: rules.clone() },
             Self::Quota(quotas) => Verb { verb: "quota", options: assignments(quotas) },
+            Self::Give(address, group) => {
+                Verb { verb: "give", options: vec![format!("{address}@{group}")] }
+            }
             Self::Enable => Verb::alone("enable"),
             Self::Disable => Verb::alone("disable"),
             Self::Remove => Verb::alone("remove"),

@@ -52,7 +52,9 @@ fn address(name: &str) -> Address {
 fn state(text: &str) -> State {
     let tables = file(text);
     let listed = tables.addresses.keys().map(|name| address(name)).collect();
-    State { tables, listed, own_settings: None }
+    let mut state = State::new(listed, None);
+    state.tables = tables;
+    state
 }
 
 fn with_defaults(text: &str) -> State {

@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use swarmmq_admin::access::Quota;
-use swarmmq_protocol::{order::Order, size::parse_size, time::parse_duration};
+use swarmmq_protocol::{
+    id::{Address, GroupName},
+    order::Order,
+    size::parse_size,
+    time::parse_duration,
+};
 
 /// Shortest idle time of a group.
 const EXPIRE_AFTER_MIN: Duration = Duration::from_secs(1);
@@ -54,4 +59,12 @@ pub fn quota(name: &str) -> Result<Quota, String> {
         let names: Vec<&str> = Quota::ALL.iter().map(|quota| quota.text()).collect();
         format!("unknown quota {name:?}; quotas are {}", names.join(", "))
     })
+}
+
+/// Parses `ADDRESS@GROUP`.
+pub fn group_at(text: &str) -> Result<(Address, GroupName), String> {
+    let parsed = text.split_once('@').and_then(|(address, group)| {
+        Address::parse_any(address).ok().zip(GroupName::parse(group).ok())
+    });
+    parsed.ok_or_else(|| format!("{text:?} is not ADDRESS@GROUP"))
 }

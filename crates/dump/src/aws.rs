@@ -103,8 +103,8 @@ fn credential() -> Outcomes<AwsCredential> {
             hint,
         )
     };
-    let in_home = || Some(env::home_dir()?.join(".aws/credentials"));
-    let path = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(in_home);
+    let default_path = || Some(PathBuf::from(variable("HOME")?).join(".aws/credentials"));
+    let path = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(default_path);
     let path = path.ok_or_else(missing)?;
     match swarmmq_text::read_file(&path, swarmmq_text::CONFIGURATION_BYTES_MAX) {
         Ok(text) => credential_in(&text, &profile).ok_or_else(missing),

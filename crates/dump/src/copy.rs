@@ -5,11 +5,9 @@ use std::time::Duration;
 use ring::digest::{Context, SHA256};
 use swarmmq_client::{DeliveryOptions, Due, Message, MessageId, Origin, WallTime};
 use swarmmq_protocol::id::{LaneId, ProducerEpoch, ProducerId, Sequence};
+use swarmmq_sqs::ORIGIN_HEADER;
 
 use crate::record::{Record, header_bytes, headers_fit};
-
-/// Has the earlier id of a message, then a space and its earlier sender.
-const ORIGIN_HEADER: &str = "swarmmq-origin";
 
 /// Names what is loaded: the lines of a file, or one message of SQS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

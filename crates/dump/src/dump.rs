@@ -44,7 +44,17 @@ pub async fn select(client: &SwarmMq, named: &[Address]) -> Outcomes<Vec<Address
     }
     let mut listed = if named.is_empty() { client.list_addresses().await? } else { Vec::new() };
     for wildcard in named.iter().filter(|address| address.is_wildcard()) {
-        listed.extend(client.list_below(wildcard).await?);
+        let below = client.list_below(wildcard).await?;
+        if below.is_empty() {
+            let message = format!("{wildcard} matches no address");
+            return Err(Failure::new(
+                1,
+                Code::NoSuchAddress.text(),
+                message,
+                "see `swarmmq address ls`",
+            ));
+        }
+        listed.extend(below);
     }
     let listed = listed.into_iter().map(|(address, _)| address);
     let mut all = Vec::from_iter(listed.filter(|it| !it.is_reserved() && !it.is_dead_letter()));
@@ -62,7 +72,10 @@ pub async fn dump(
 ) -> Outcomes<Dumped> {
     let mut infos = Vec::new();
     for address in addresses {
-        infos.push(client.address_info(address.as_str()).await?);
+        let info = client.address_info(address.as_str()).await.map_err(Failure::from);
+        infos.push(
+            info.map_err(|it| Failure { message: format!("{address}: {}", it.message), ..it })?,
+        );
     }
     let (pages, receiver) = mpsc::channel(2);
     let writer = tokio::task::spawn_blocking(move || write_all(receiver, out));

@@ -186,7 +186,15 @@ impl Source {
 
     fn broken(&self, line: u64, why: &str) -> Failure {
         let message = format!("line {line} of {} is broken: {why}", self.name);
-        Failure::usage(message, "correct or remove that line, and run this again")
+        let hint = match line {
+            1 => {
+                "each line must be one JSON object: unpack an archive, and convert other JSON with `jq -c`"
+            }
+            _ => {
+                "correct or remove that line, and run this again; if it is the last, the file may be cut off"
+            }
+        };
+        Failure::usage(message, hint)
     }
 
     fn changed(&self) -> Failure {

@@ -13,13 +13,14 @@ use std::{
 
 use swarmmq_admin::transfer::{Activation, Activations, GivenUp, MESSAGES_MAX, UNTIL_ACTIVATED};
 use swarmmq_client::{
-    Address, AddressInfo, AddressOptions, AdminRequest, Code, Due, Error, GroupName, Message,
-    Order, Pending, Producer, ProducerOptions, Receipt, ShardId, SwarmMq, WallTime,
+    Address, AddressInfo, AddressOptions, AdminRequest, AdminResponse, Code, Due, Error, GroupName,
+    Message, Order, Pending, Producer, ProducerOptions, Receipt, ShardId, SwarmMq, WallTime,
 };
 use swarmmq_operate::{
     failure::{Failure, Outcomes},
     notes::note,
     progress::Progress,
+    reasons::unexpected,
     time::now,
 };
 use tokio::sync::mpsc;
@@ -45,6 +46,8 @@ pub struct Loaded {
     pub stored: u64,
     /// Messages that an earlier run has stored.
     pub present: u64,
+    /// Messages that have got their state, also those of an interrupted run.
+    pub activated: u64,
     /// Stored messages whose time to live was over.
     pub expired: u64,
     /// Stored messages without space for the header with their earlier id.
@@ -93,7 +96,7 @@ struct Destination {
 }
 
 /// Describes `address`, which is created with `order` if it is missing.
-pub(crate) async fn find_or_create(
+async fn find_or_create(
     client: &SwarmMq,
     address: &Address,
     order: Order,
@@ -323,7 +326,10 @@ impl Run<'_> {
     async fn activate(&mut self) -> Outcomes<()> {
         for ((address, shard), messages) in std::mem::take(&mut self.activations).by_shard {
             let activations = Activations { address, shard, messages };
-            self.client.admin(AdminRequest::MessageActivate(activations)).await?;
+            match self.client.admin(AdminRequest::MessageActivate(activations)).await? {
+                Some(AdminResponse::Count { messages, .. }) => self.loaded.activated += messages,
+                _ => return Err(unexpected()),
+            }
         }
         Ok(())
     }

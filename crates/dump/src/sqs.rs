@@ -4,15 +4,14 @@
 //! copy is made of its id there, so one that SQS delivers again is stored once. A FIFO queue
 //! delivers no more of a group while some of it are hidden, so each group keeps its order.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeSet,
-    time::Duration,
-};
+use std::{cell::Cell, time::Duration};
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use swarmmq_client::{Address, Order, Pending, Producer, ProducerOptions, SwarmMq};
+use swarmmq_client::{
+    Address, ClusterId, Code, Error, LeaseReceipt, Order, Pending, Producer, ProducerOptions,
+    SwarmMq,
+};
 use swarmmq_operate::{
     failure::{Failure, Outcomes},
     progress::Progress,
@@ -21,7 +20,7 @@ use swarmmq_operate::{
 use crate::{
     aws::Service,
     copy::{Hasher, set_origin},
-    load::{Loaded, find_or_create},
+    load::Loaded,
 };
 
 /// Receives that run at once, each for up to ten messages.
@@ -30,8 +29,6 @@ const RECEIVERS: usize = 16;
 const HIDDEN_S: u64 = 60;
 /// How long a receive waits, in seconds. Only one that waits asks all servers of SQS.
 const WAIT_S: u64 = 2;
-/// Copies whose ids are kept, to recognize a queue that is the address itself.
-const COPIES_KEPT: usize = 1024;
 
 /// A queue that exists, and the credentials for it.
 pub struct Queue {
@@ -56,19 +53,31 @@ impl Queue {
         Ok(Self { url: text(&found, "QueueUrl")?.to_owned(), service })
     }
 
-    /// Moves messages until none is visible. A missing address is created.
+    /// Moves messages until none is visible. The address must exist: a mistyped one would get the
+    /// only copies.
     pub async fn move_to(&self, client: &SwarmMq, address: &Address) -> Outcomes<Moved> {
-        let order = if self.url.ends_with(".fifo") { Order::Key } else { Order::None };
-        let info = find_or_create(client, address, order).await?;
+        let info = match client.address_info(address.as_str()).await {
+            Err(Error::Failed { code: code @ Code::NoSuchAddress, .. }) => {
+                let message = format!("there is no address {address}; nothing was moved");
+                let hint = "create the queue or the address first; `swarmmq address ls` lists all";
+                return Err(Failure::new(1, code.text(), message, hint));
+            }
+            found => found?,
+        };
+        if self.url.ends_with(".fifo") && info.order == Order::None {
+            let message =
+                format!("{address} keeps no order, as a FIFO queue does; nothing was moved");
+            return Err(Failure::usage(message, "choose an address of order key or total"));
+        }
         let run = Run {
             queue: self,
+            cluster: client.cluster(),
             address,
             message_bytes_max: info.options.message_bytes_max.unwrap_or(u64::MAX),
             producer: client.producer(ProducerOptions::default()),
             total: self.count().await?,
             loaded: Cell::default(),
             has_failed: Cell::new(false),
-            copies: RefCell::default(),
             progress: Progress::start(),
         };
         let results = join_all((0..RECEIVERS).map(|_| run.receive_all())).await;
@@ -130,6 +139,7 @@ impl Queue {
 
 struct Run<'a> {
     queue: &'a Queue,
+    cluster: ClusterId,
     address: &'a Address,
     message_bytes_max: u64,
     producer: Producer,
@@ -137,8 +147,6 @@ struct Run<'a> {
     loaded: Cell<Loaded>,
     /// Lets the other receivers end after their present messages.
     has_failed: Cell<bool>,
-    /// The ids that a front end gives the first copies.
-    copies: RefCell<BTreeSet<String>>,
     progress: Progress,
 }
 
@@ -170,10 +178,6 @@ impl Run<'_> {
         for (handle, (pending, has_origin)) in in_flight {
             let receipt = pending.await?;
             confirmed.push(handle);
-            let mut copies = self.copies.borrow_mut();
-            if copies.len() < COPIES_KEPT {
-                copies.insert(swarmmq_sqs::message_id(receipt.id));
-            }
             let mut loaded = self.loaded.get();
             loaded.present += u64::from(receipt.deduplicated);
             loaded.stored += u64::from(!receipt.deduplicated);
@@ -188,8 +192,11 @@ impl Run<'_> {
     /// Also returns whether the copy has the header with its origin.
     async fn publish(&self, received: &Value) -> Outcomes<(Pending, bool)> {
         let id = text(received, "MessageId")?;
-        if self.copies.borrow().contains(id) {
-            let message = format!("{} is {} itself", self.queue.url, self.address);
+        // The handle of a front end says where the message is stored.
+        let is_here = |it: LeaseReceipt| it.cluster == self.cluster && it.address == *self.address;
+        if text(received, "ReceiptHandle")?.parse().is_ok_and(is_here) {
+            let message =
+                format!("{} is {} itself; nothing was moved", self.queue.url, self.address);
             return Err(Failure::usage(
                 message,
                 "unset AWS_ENDPOINT_URL_SQS, or choose another --to",

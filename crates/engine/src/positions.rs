@@ -5,7 +5,7 @@ use swarmmq_catalog::Catalog;
 use swarmmq_protocol::{error::Code, id::Address, position::Mark};
 use swarmmq_queues::{settings::Start, state::State};
 
-pub(crate) const GONE: &str = "the address does not keep the messages from this position on\nnext: begin at `start` or at a time; `swarmmq address set --min-age` keeps settled messages";
+pub(crate) const GONE: &str = "the address does not keep the messages from this position on, or never had this position\nnext: check the position; `swarmmq address set --min-age` keeps settled messages, and `start` reads all that is left";
 const FOREIGN: &str =
     "this is a position of another address\nnext: give one that a message of this address has had";
 const SEVERAL_SHARDS: &str = "an address with several shards has no single order, so a group cannot begin at a position\nnext: give a time";

@@ -85,8 +85,8 @@ impl fmt::Display for KeyId {
     }
 }
 
-/// Id of a consumer process: 128 bits that nobody can guess. It stays the same over reconnects, so that the
-/// consumer can reclaim its leases.
+/// Id of a consumer process: 128 bits that nobody can guess. It stays the same over reconnects, so
+/// that the consumer can reclaim its leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(pub u128);
 

@@ -101,6 +101,7 @@ def options():
     pulled = shard + lease + pack(">II", 20_000, 1) + name("") + batch(row())
     generation = pack(">IBHQ", 1, 1, 2, 7) + bytes([1]) * 32 + pack(">BHQ", 0, 1, 8) + bytes([2]) * 64
     hello = b"SWMQ" + pack(">HHQIB", 2, 2, 0, SEALED_BYTES_MAX, 129) + name("app") + bytes([1]) * 32
+    address_hash, flags = int.from_bytes(hashlib.sha256(address[1:]).digest()[:4]), list(enumerate(["false", "true"]))
     frames = [
         ("ClientHello auth: 129", 0x01, hello),
         ("ClientProof generations: [Generation", 0x03, bytes([3]) * 64 + pack(">IB", 7, 1) + generation),
@@ -122,7 +123,7 @@ def options():
         ("Deliver failures: 1, is_suspect: true, lease: 30s, start_within: 20ms", 0x24, pack(">IHIQQIIII", 1, 1, 3, 9, 2, 2, 1 << 31 | 1, 30_000, 20) + name("") + batch(row())),
         ("Settle action: Start", 0x25, pack(">IIHIQHQIBI", 1, 30_000, 1, 1, 3, 1, 9, 2, 6, 0) + text("")),
         ("Peek bytes_max: 4096, is_delayed: true", 0x28, address + shard + pack(">BQQHI", 0, 0, 0, 10, 1 << 31 | 4096)),
-        ("Peek is_after: true", 0x28, address + shard + pack(">BQ", 4, 41) + hashlib.sha256(address[1:]).digest()[:4] + shard + pack(">BQHI", 1, 0, 10, 4096)),
+        *((f"Peek is_after: {text}", 0x28, address + shard + pack(">BQIIBQHI", 4, 41, address_hash, 3, after, 0, 10, 4096)) for after, text in flags),
         ("Peeked end: false", 0x29, pack(">QBHQ", 10, 0, 1, 9) + name("group billing: poison") + batch(row())),
         ("Pull lease: None, batches_keys: true", 0x38, pull(1 << 15 | 10, 0)),
         ("Pulled items: []", 0x39, pack(">H", 0)),
@@ -137,6 +138,7 @@ def options():
         ("Admin start: None, lifetime: Permanent", 0x30, b"\x2a" + address + group + leb128(0, 0)),
         ("Admin start: Some(Oldest), lifetime: Idle(60s)", 0x30, b"\x2a" + address + group + leb128(1, 1, 2, 60_000)),
         ("Admin start: Some(Time(", 0x30, b"\x2a" + address + group + leb128(1, 3, TIME_MS, 1)),
+        *((f"Admin is_after: {text}", 0x30, b"\x2a" + address + group + leb128(1, 4, address_hash, 3, 41, after, 0)) for after, text in flags),
         ("Admin after: None", 0x30, b"\x4f" + name("shop.>") + b"\0"),
         ("AdminReply first_missing: None, limit_reached: None", 0x31, group_info([0])),
         ("AdminReply limit_reached: Some(Leases)", 0x31, group_info([1, 1])),
@@ -263,6 +265,8 @@ def admin():
         ("MessageInventory", 130, address, 3, 7, some(9)),
         ("MessageActivate", 131, address, 3, [(message, 5, some(TIME_MS), [group], some(group, "no stock", 2))]),
         ("GroupsOfPrincipal", 140, till, some(address, group)),
+        ("GroupGive", 141, address, group, till),
+        ("ClosedGroups", 142, some(address, group)),
         ("Access(KeyUses", 150),
         ("Access(Overlaps", 151),
         ("Access(ScheduleRoster", 152, "roster"),
@@ -302,6 +306,7 @@ def admin():
         ("OwnSettings", 121, [(address, 6)]),
         ("Inventory", 130, [group], [(message, 7, 6, 5, 300, TIME_MS, none, some(progress), some(TIME_MS), some(5), [0])], some(8), 9),
         ("GroupsOfPrincipal", 140, [(address, group)]),
+        ("ClosedGroups", 142, [(address, group, till)]),
         ("Principals", 24, [(till, 1, key, none, 0, [(2, f"{address}@{group}"), (3, f"{address}@{group}")], [], 0, 1, 0, 0)]),
         ("KeyUses", 150, some([(1 << 40, [address])])),
         ("Overlaps", 151, [(till, TIME_MS)]),
@@ -309,10 +314,10 @@ def admin():
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")
     print("# of the cluster in the answer to Status. Made by make_vectors.py.")
-    for request, (label, *values) in enumerate(questions, 1):
-        print("Q", label, frame(0x30, request, compact(*values)).hex())
-    for request, (label, *values) in enumerate(answers, 20):
-        print("A", label, frame(0x31, request, compact(*values)).hex())
+    for request, (label, verb, *values) in enumerate(questions, 1):
+        print("Q", label, frame(0x30, request, compact(bytes([verb]), *values)).hex())
+    for request, (label, verb, *values) in enumerate(answers, 20):
+        print("A", label, frame(0x31, request, compact(bytes([verb]), *values)).hex())
 
 
 def nodes():

@@ -38,6 +38,8 @@ struct Content {
     copied_body: OnceLock<Py<PyBytes>>,
     shard: ShardId,
     offset: Offset,
+    /// Only for a peek, which also shows the dead letters of `address`.
+    peeked_at: Option<Position>,
     attempt: u32,
     redelivered: bool,
     published_at: WallTime,
@@ -60,6 +62,7 @@ macro_rules! content {
             copied_body: OnceLock::new(),
             shard: $from.shard,
             offset: $from.offset,
+            peeked_at: None,
             attempt: 0,
             redelivered: false,
             published_at: $from.published_at,
@@ -90,7 +93,7 @@ fn date_time(py: Python<'_>, time: WallTime) -> PyResult<Bound<'_, PyDateTime>> 
 
 impl Message {
     pub(crate) fn seen(seen: &Seen) -> Self {
-        Self(Arc::new(content!(seen)))
+        Self(Arc::new(Content { peeked_at: Some(seen.position()), ..content!(seen) }))
     }
 
     pub(crate) fn leased(&Leased { ref message, attempt, redelivered, .. }: &Leased) -> Self {
@@ -155,8 +158,9 @@ impl Message {
     /// Where it is stored. A `start` takes this text, or `"after:" + position`.
     #[getter]
     fn position(&self) -> String {
-        let Content { address, shard, offset, .. } = &*self.0;
-        Position { address: address.clone(), shard: *shard, offset: *offset }.to_string()
+        let Content { address, shard, offset, peeked_at, .. } = &*self.0;
+        let delivered_at = || Position { address: address.clone(), shard: *shard, offset: *offset };
+        peeked_at.clone().unwrap_or_else(delivered_at).to_string()
     }
 
     /// Shard that stores it.
@@ -266,6 +270,7 @@ impl Message {
             copied_body: OnceLock::new(),
             shard: ShardId(shard),
             offset: Offset(offset),
+            peeked_at: None,
             attempt,
             redelivered,
             published_at: WallTime(published_ms),

@@ -45,7 +45,10 @@ use base16ct::lower::encode_string as hex;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-pub use self::{declaration::Declaration, group_queue::GroupQueue, http::serve, tenant::Tenant};
+pub use self::{
+    declaration::Declaration, group_queue::GroupQueue, http::serve, message::ORIGIN_HEADER,
+    tenant::Tenant,
+};
 
 /// How a front end serves.
 #[derive(Debug)]
@@ -113,11 +116,6 @@ impl Callers {
 /// `None`: it is malformed.
 pub fn message_of(received: &serde_json::Value, address: &str) -> Option<swarmmq_client::Message> {
     Some(message::Content::of_received(received)?.into_message(address))
-}
-
-/// The id that clients of SQS see of a message that was sent with this one.
-pub fn message_id(id: swarmmq_client::MessageId) -> String {
-    uuid_of(&id.to_string())
 }
 
 /// Reads `bytes` as a message in each protocol and as a filter policy, and writes what it has read.

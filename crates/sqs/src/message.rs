@@ -20,6 +20,8 @@ use crate::{
 };
 
 const EXTRAS_HEADER: &str = "sqs";
+/// Has the earlier id of a loaded message, then a space and its earlier sender.
+pub const ORIGIN_HEADER: &str = "swarmmq-origin";
 const LENGTH_HEADER: &str = "sqs-bytes";
 /// Attribute of a message from a native client whose body is no text that SQS can carry.
 const ENCODING_ATTRIBUTE: &str = "swarmmq-encoding";
@@ -334,7 +336,9 @@ impl Content {
             || Some((EXTRAS_HEADER, serde_json::from_slice(header(EXTRAS_HEADER)?).ok()?, body));
         let (used, mut extras, body): (_, Extras, _) =
             in_body().or_else(in_header).unwrap_or(("", Extras::default(), body));
-        let others = headers.iter().filter(|(name, _)| name != used && is_text(name));
+        // A program that passes a loaded message on would have one attribute too many.
+        let is_shown = |name: &str| name != used && name != ORIGIN_HEADER && is_text(name);
+        let others = headers.iter().filter(|(name, _)| is_shown(name));
         extras
             .attributes
             .extend(others.map(|(name, value)| (name.clone(), Attribute::of_header(value))));

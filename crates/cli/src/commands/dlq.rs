@@ -287,6 +287,9 @@ async fn explain_none(client: &SwarmMq, selection: &Selection) -> Outcomes<()> {
         return Err(Failure::new(1, "no_such_group", format!("{of} has no group {group}"), hint));
     }
     match all.values().map(|sum| sum.messages).sum::<u64>() {
+        0 if client.keys().await?.keyring().principal() != swarmmq_protocol::principal::ROOT => {
+            note(format!("{of} has no dead letters that you may read"))
+        }
         0 => note(format!("{of} has no dead letters")),
         count => note(format!("none of the {count} dead letters of {of} match")),
     }

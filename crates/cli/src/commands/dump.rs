@@ -21,7 +21,7 @@ use crate::support::{
 /// Options of `dump`.
 #[derive(Args, Debug)]
 pub(crate) struct DumpArgs {
-    /// Addresses, or wildcards such as 'shop.>' [default: all]
+    /// Addresses, or wildcards such as 'shop.>' [default: all that the keyring sees]
     #[arg(value_name = "ADDRESS", value_parser = Address::parse_any)]
     addresses: Vec<Address>,
     /// A new file, which appears when the dump is complete [default: standard output]

@@ -49,7 +49,9 @@ pub(crate) async fn run(args: &LoadArgs, target: &Target, as_json: bool) -> Outc
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let loaded = until_signal(load(&client, input)).await?;
     report(loaded, as_json);
-    if loaded.stored == 0 && loaded.present > 0 {
+    if loaded.activated > loaded.stored {
+        note("this has completed a load that was interrupted");
+    } else if loaded.stored == 0 && loaded.present > 0 {
         note("to store these lines once more, give a new --label");
     }
     Ok(0)
@@ -77,7 +79,7 @@ async fn until_signal<T>(work: impl Future<Output = Outcomes<T>>) -> Outcomes<T>
     }
 }
 
-fn report(Loaded { stored, present, expired, without_origin }: Loaded, as_json: bool) {
+fn report(Loaded { stored, present, expired, without_origin, .. }: Loaded, as_json: bool) {
     if expired > 0 {
         note(format!("warning: {expired} had expired, so no group gets them"));
     }

@@ -220,7 +220,7 @@ async fn redrive(
         return Err(Failure::new(
             1,
             "not_dead",
-            "there is no such dead letter; nothing was changed",
+            "there is no such dead letter that you may read; nothing was changed",
             next,
         ));
     }

@@ -460,6 +460,17 @@ pub(crate) async fn note_lost_history(
     Ok(())
 }
 
+/// Warns a follower whose messages are deleted as soon as the groups have settled them.
+pub(crate) async fn note_no_history(client: &SwarmMq, address: &Address) -> Outcomes<()> {
+    let Some(info) = definition(client, address).await? else { return Ok(()) };
+    if !info.groups.is_empty() && info.settings.min_age.unwrap_or_default().is_zero() {
+        note(format!(
+            "{address} keeps no history (--min-age), so this ends when its groups are faster"
+        ));
+    }
+    Ok(())
+}
+
 pub(crate) fn seek_request(
     address: &Address,
     group: &GroupName,

@@ -12,7 +12,7 @@ use swarmmq_client::{Message, Options, SwarmMq, parse_rfc3339};
 
 use crate::{
     backup::{json, run},
-    cluster::{Dev, Running, column, fails, get, last, lines, ok, until},
+    cluster::{Dev, Running, column, fails, get, last, lines, ok},
     nodes::PATIENCE,
 };
 
@@ -242,6 +242,8 @@ fn a_fifo_backlog_moves_from_sqs_in_order_with_its_attributes() {
         amazon.call(&format!("/0/q.fifo?Action=SendMessage&MessageBody={n}&{names}&{colour}"));
     }
     fails(&amazon.load(&dev, "other", "a"), 4, &["QueueDoesNotExist"]);
+    fails(&amazon.load(&dev, "q.fifo", "a"), 1, &["no address a"]);
+    json(&dev, "address create a --order key");
     let moved = amazon.load(&dev, "q.fifo", "a");
     ok(&moved);
     assert_eq!(last(&moved), result(45, 0));
@@ -269,8 +271,8 @@ fn sqs_keeps_what_is_not_stored_here_and_the_exit_code_says_so() {
     assert_eq!(last(&amazon.load(&dev, "q", "a"))["error"]["code"], "source_not_empty");
 
     amazon.call("/?Action=CreateQueue&QueueName=own");
-    json(&amazon.dev, "send sqs.own once");
+    let id = json(&amazon.dev, "send sqs.own once")["id"].take();
     let circle = amazon.load(&amazon.dev, "own", "sqs.own");
     assert!(last(&circle).to_string().contains("is sqs.own itself"), "{circle:?}");
-    until("one copy", PATIENCE, || bodies(&dumped(&amazon.dev, "sqs.own")) == ["once"]);
+    assert_eq!(Vec::from_iter(dumped(&amazon.dev, "sqs.own").iter().map(|it| &it["id"])), [&id]);
 }

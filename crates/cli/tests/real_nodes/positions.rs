@@ -127,3 +127,32 @@ fn asking_for_history_that_is_not_kept_says_so() {
     assert!(notes("group seek a second --to -7d").contains("a history of only"));
     assert!(!notes("recv a --peek --from -1h").contains("history"));
 }
+
+#[test]
+fn messages_that_are_gone_behind_a_retry_are_a_gap_and_cancelled_ones_are_not() {
+    let dev = Dev::up();
+    let positions = four_messages(&dev);
+    let after_first = format!("recv a --peek --from after:{}", positions[0]);
+    run(&dev, &format!("message cancel {} --yes", texts(&dev, "recv a --peek", "id")[1]));
+    assert_eq!(texts(&dev, &after_first, "body"), ["3", "4"]);
+
+    run(&dev, "address set a --backoff 1h --backoff-max 1h");
+    dev.run(&["recv", "a", "-n3", "--exec", "test $(cat) != 1"]);
+
+    assert_eq!(texts(&dev, "recv a --peek", "body"), ["1"]);
+    fails_as_json(&json(&dev, &after_first), 1, "position_gone", &["does not keep"]);
+    assert_eq!(texts(&dev, "recv a --peek --follow --timeout 500ms", "body"), ["1"]);
+}
+
+#[test]
+fn a_peek_at_dead_letters_resumes_after_the_position_that_it_has_printed() {
+    let dev = Dev::up();
+    run(&dev, "address create a --attempts 1");
+    four_messages(&dev);
+    dev.run(&["recv", "a", "-n2", "--exec", "false"]);
+
+    let positions = texts(&dev, "recv a.dlq --peek", "position");
+
+    let rest = format!("recv a.dlq --peek --from after:{}", positions[0]);
+    assert_eq!(texts(&dev, &rest, "body"), ["2"]);
+}

@@ -64,6 +64,54 @@ fn a_team_has_its_own_group_dead_letters_and_traces_and_leaves_the_group_behind(
 }
 
 #[test]
+fn a_team_redrives_and_seeks_only_its_own_group() {
+    let dev = Dev::up_with(1, &[]);
+    json(&dev, "address create shop --attempts 1 --min-age 1h");
+    for team in ["billing", "data"] {
+        json(&dev, &format!("access add {team} --allow use:shop@{team} --out {team}"));
+        json(&dev, &format!("group create shop {team} --keyring {team}"));
+    }
+    json(&dev, "send shop one");
+    for team in ["billing", "data"] {
+        run(&dev, &format!("recv shop --group {team} -n 1 --exec false --keyring {team}"));
+    }
+    let as_data = |line: &str| run(&dev, &format!("{line} --keyring data"));
+
+    fails(&as_data("dlq redrive shop --to-group billing"), 4, &["admin:shop"]);
+    fails(&as_data("group seek shop billing --to start"), 4, &["admin:shop"]);
+    fails(&run(&dev, "access allow data use:shop.dlq@data"), 2, &["of all groups"]);
+    ok(&as_data("dlq redrive shop"));
+
+    assert_eq!(column(&run(&dev, "recv shop.dlq --peek --json"), "body"), ["one"]);
+    assert_eq!(json(&dev, "recv shop --group data -n 1 --keyring data")["body"], "one");
+    assert_eq!(json(&dev, "group seek shop data --to start --keyring data")["messages"], 1);
+}
+
+#[test]
+fn a_group_that_its_creator_has_closed_is_closed_after_export_and_apply() {
+    let (old, new) = (Dev::up_with(1, &[]), Dev::up_with(1, &[]));
+    json(&old, "address create shop.orders");
+    for team in ["first", "second"] {
+        json(&old, &format!("access add {team} --allow use:shop --quota groups=3 --out {team}"));
+    }
+    json(&old, "group create shop.orders mine --keyring first");
+    fails(&run(&old, "recv shop.> --group mine -n 1 --keyring second"), 4, &["closed"]);
+    let exported = run(&old, "export").stdout;
+    assert!(!String::from_utf8_lossy(&exported).contains("shop.>"), "a refusal creates nothing");
+    std::fs::write(new.path("all.toml"), exported).unwrap();
+
+    ok(&run(&new, "apply all.toml --keyrings ."));
+
+    ok(&run(&new, "apply all.toml --check"));
+    json(&new, "send shop.orders one");
+    let receive = |team: &str| {
+        run(&new, &format!("recv shop.orders --group mine -n 1 --keyring {team}.keyring"))
+    };
+    fails(&receive("second"), 4, &["closed"]);
+    ok(&receive("first"));
+}
+
+#[test]
 fn a_queue_stands_for_a_group_and_changes_nothing_else() {
     let dev = Dev::up_with(1, &[]);
     json(&dev, "group create shop.orders default");

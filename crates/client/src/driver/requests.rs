@@ -54,6 +54,7 @@ impl Request {
                 | AdminRequest::MetadataSet { .. }
                 | AdminRequest::AddressMakeEphemeral(_)
                 | AdminRequest::GroupLimitWait { .. }
+                | AdminRequest::GroupGive { .. }
                 | AdminRequest::ConsumerDied(_)
                 | AdminRequest::AddressSet { .. }
                 | AdminRequest::OwnSettingsChange(_)
@@ -91,6 +92,7 @@ impl Request {
                 AdminRequest::AddressMatch { .. }
                 | AdminRequest::OwnSettingsList { .. }
                 | AdminRequest::GroupsOfPrincipal { .. }
+                | AdminRequest::ClosedGroups { .. }
                 | AdminRequest::MetadataGet { .. }
                 | AdminRequest::Watch(_)
                 | AdminRequest::Export(_)
@@ -141,6 +143,7 @@ impl Request {
                         AdminRequest::AddressCreate { .. }
                             | AdminRequest::AddressMakeEphemeral(_)
                             | AdminRequest::GroupLimitWait { .. }
+                            | AdminRequest::GroupGive { .. }
                             | AdminRequest::ConsumerDied(_)
                             | AdminRequest::AddressSet { .. }
                             | AdminRequest::OwnSettingsChange(_)
@@ -601,7 +604,8 @@ impl Requests {
         let (id, opened) = (sealed.id(), self.opener.open_from(address, sealed));
         let opened = opened.map_err(|error| Error::Open { id: id.to_string(), error })?;
         let place = (&sealed.lane().address, DeliveryId { shard, offset });
-        Ok(Seen::of(place, (id, sealed.first()), opened, reason))
+        let seen = Seen::of(place, (id, sealed.first()), opened, reason);
+        Ok(Seen { is_peeked_letter: address.is_dead_letter() && place.0 != address, ..seen })
     }
 }
 

@@ -60,6 +60,8 @@ enum Need<'a> {
     DeadLetters(&'a Address),
     /// These verbs in a group that is open to the principal.
     InGroup(&'static [Verb], &'a Address, &'a GroupName),
+    /// `admin` for this address, or that this group is its own. `None`: any group there.
+    Own(&'a Address, Option<&'a GroupName>),
     Nothing,
 }
 
@@ -84,6 +86,7 @@ impl Need<'_> {
                 let is_allowed = consumes || rules.allows(Verb::Admin, Some(address.as_str()));
                 (!is_allowed).then(|| Denied::rule(Verb::Admin, Some(address.as_str())))
             }
+            Self::Own(address, group) => rules.check_own(catalog, address, group).err(),
             Self::Any(address) => (!rules.touch(address))
                 .then(|| Denied { verb: ANY_VERB, ..Denied::rule(Verb::Admin, Some(address)) }),
         };
@@ -122,7 +125,6 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::AddressRemove { address, .. }
         | AdminRequest::AddressPurge { address, .. }
         | AdminRequest::AddressPurgeLost { address, .. }
-        | AdminRequest::GroupSeek { address, .. }
         | AdminRequest::GroupLimitWait { address, .. }
         | AdminRequest::Group(GroupRequest::Control { address, .. })
         | AdminRequest::MessageCancel(MessageRef { address, .. })
@@ -144,6 +146,11 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         }
         // The response has only the messages that the client has sent or may read.
         AdminRequest::History(query) if query.filter.follows_messages() => Need::Nothing,
+        AdminRequest::GroupSeek { address, group, .. } => Need::Own(address, Some(group)),
+        // The leader leaves out the dead letters of other groups.
+        AdminRequest::DeadLetters(DeadLetterRequest::Redrive { address, to_group, .. }) => {
+            Need::Own(address, to_group.as_ref())
+        }
         AdminRequest::DeadLetters(request) => admin_of(request.about().0),
         // A lease can delay the changes below its wildcard, so a reader gets none.
         AdminRequest::Watch(watch) => Need::Rule(Verb::Publish, Some(watch.wildcard.as_str())),
@@ -182,6 +189,8 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::Recover { .. }
         | AdminRequest::ChooseGeneration
         | AdminRequest::GroupsOfPrincipal { .. }
+        | AdminRequest::GroupGive { .. }
+        | AdminRequest::ClosedGroups { .. }
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
     }
 }

@@ -1,15 +1,35 @@
 //! Requests that list, redrive or purge dead letters. The gateway forwards them to the leader of
 //! the shard, which handles them here.
 
+use std::collections::BTreeSet;
+
 use bytes::BytesMut;
 use swarmmq_admin::dead_letter::DeadLetterRequest;
 use swarmmq_codec::Field;
-use swarmmq_protocol::error::Code;
-use swarmmq_queues::{event::Event, outcome::Outcome};
+use swarmmq_protocol::{error::Code, id::GroupName};
+use swarmmq_queues::{event::Event, message::Message, outcome::Outcome, state::State};
 use swarmmq_replica::shard::{Response, set::ShardIndex};
 
 use super::Leader;
 use crate::{context::Context, messages::purpose::Requester};
+
+pub(super) fn is_letter_of(groups: &BTreeSet<GroupName>, message: &Message) -> bool {
+    message.dead.as_ref().is_some_and(|dead| groups.contains(&dead.group))
+}
+
+/// A redrive without the dead letters of other `groups`.
+pub(super) fn only_of(
+    groups: &BTreeSet<GroupName>,
+    state: &State,
+    mut request: DeadLetterRequest,
+) -> DeadLetterRequest {
+    if let DeadLetterRequest::Redrive { address, offsets, .. } = &mut request {
+        let queue = address.dead_letter().and_then(|dead| state.queues.get(&dead));
+        let letter = |offset| queue?.messages.get(offset);
+        offsets.retain(|offset| letter(offset.0).is_some_and(|it| is_letter_of(groups, &it)));
+    }
+    request
+}
 
 impl Leader {
     /// Handles a request as the leader of the shard at `index`.

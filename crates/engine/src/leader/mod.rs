@@ -204,6 +204,10 @@ impl Leader {
             ShardRequest::DeadLetters(request) => {
                 self.serve_dead_letters(cx, shard, requester, request)
             }
+            ShardRequest::RedriveOwn { request, groups } => {
+                let own = dead_letters::only_of(&groups, cx.shards[shard].data(), request);
+                self.serve_dead_letters(cx, shard, requester, own)
+            }
             ShardRequest::PurgeLost { address, dry_run } => {
                 self.purge_lost(cx, shard, requester, address, dry_run)
             }

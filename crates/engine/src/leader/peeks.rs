@@ -18,7 +18,7 @@ use swarmmq_queues::{
 };
 use swarmmq_replica::shard::{Response, Work, set::ShardIndex};
 
-use super::Leader;
+use super::{Leader, dead_letters::is_letter_of};
 use crate::{context::Context, messages::purpose::Requester, positions};
 
 /// Most messages in one response, and most that a peek passes over for it.
@@ -47,18 +47,12 @@ fn peeked_messages<'a>(
     all.filter(|(offset, message)| !(message.is_redriven && queue.is_double(*offset)))
 }
 
-/// The first `count` messages that `frame` asks for, and where to continue if none is returned.
+/// The first `count` messages that `frame` asks for, and the offset after all of its address.
 fn scan(state: &State, frame: &Peek, count: usize) -> (Vec<(u64, Message)>, u64) {
     let queue = state.queues.get(&frame.address);
     let all = queue.into_iter().flat_map(|queue| peeked_messages(queue, frame, state.next_offset));
     let found = Vec::from_iter(all.take(count).map(|(offset, it)| (offset, it.into_owned())));
-    // Those who follow the address continue from its end.
-    let end = queue.filter(|_| found.is_empty()).map_or(0, Queue::end);
-    (found, frame.from_offset.0.max(end))
-}
-
-fn is_letter_of(groups: &BTreeSet<GroupName>, message: &Message) -> bool {
-    message.dead.as_ref().is_some_and(|dead| groups.contains(&dead.group))
+    (found, queue.map_or(0, Queue::end))
 }
 
 impl Leader {
@@ -86,7 +80,8 @@ impl Leader {
         let mut failed = None;
         let count_max = usize::from(frame.messages_max.clamp(1, MESSAGES_MAX));
         let scanned_max = if groups.is_some() { usize::from(MESSAGES_MAX) } else { count_max };
-        let (found, mut next) = scan(cx.shards[index].data(), &frame, scanned_max + 1);
+        let mut next = frame.from_offset.0;
+        let (found, end_offset) = scan(cx.shards[index].data(), &frame, scanned_max + 1);
         let mut end = found.len() <= scanned_max;
         for (offset, message) in found {
             let Message { place, length, crc, .. } = message;
@@ -132,8 +127,10 @@ impl Leader {
         let response = match failed {
             Some(code) => Response::Refused(code),
             None => {
+                // Those who follow the address continue from its end.
+                let next_offset = Offset(if end { next.max(end_offset) } else { next });
                 let mut body = BytesMut::new();
-                Peeked { next_offset: Offset(next), end, items }.put(&mut body);
+                Peeked { next_offset, end, items }.put(&mut body);
                 Response::Found(body.freeze())
             }
         };

@@ -100,6 +100,8 @@ variants! {
         /// Like `Peek`, for the dead letters of these groups only. From data format 4 on, before
         /// which no group is closed.
         PeekLetters { frame: Peek, groups: BTreeSet<GroupName> } = 140,
+        /// Like `DeadLetters`, but it redrives only those of these groups.
+        RedriveOwn { request: DeadLetterRequest, groups: BTreeSet<GroupName> } = 141,
         /// Return the index up to which the log is applied.
         Mark = 10,
         /// Return messages and groups of an address.

@@ -35,13 +35,13 @@ fn group(text: &str) -> GroupName {
     GroupName::parse(text).unwrap()
 }
 
-fn ask(request: AdminRequest) -> Frame {
+fn admin_frame(request: AdminRequest) -> Frame {
     Frame::Admin(Admin(request))
 }
 
 fn create(of: &str, name: &str) -> Frame {
     let (address, group, lifetime) = (address(of), group(name), Lifetime::Permanent);
-    ask(AdminRequest::Group(GroupRequest::Create { address, group, start: None, lifetime }))
+    admin_frame(AdminRequest::Group(GroupRequest::Create { address, group, start: None, lifetime }))
 }
 
 fn shard() -> ShardId {
@@ -51,12 +51,17 @@ fn shard() -> ShardId {
 fn list_letters(of: Option<&str>) -> Frame {
     let filter = DeadLetterFilter { group: of.map(group), ..DeadLetterFilter::default() };
     let (address, shard, from_offset) = (address(SHARED), shard(), Offset(0));
-    ask(AdminRequest::DeadLetters(DeadLetterRequest::List { address, shard, filter, from_offset }))
+    admin_frame(AdminRequest::DeadLetters(DeadLetterRequest::List {
+        address,
+        shard,
+        filter,
+        from_offset,
+    }))
 }
 
 fn list_messages(state: MessageState, of: Option<&str>) -> Frame {
     let (address, shard, group) = (address(SHARED), shard(), of.map(group));
-    ask(AdminRequest::MessageList(MessageQuery {
+    admin_frame(AdminRequest::MessageList(MessageQuery {
         address,
         shard,
         state,
@@ -78,7 +83,7 @@ fn use_receipt(receipt: &LeaseReceipt, action: SettleAction, reason: &str) -> Fr
 fn report_death(who: &str, of: &str) -> Frame {
     let (address, group, consumer) = (address(SHARED), group(of), mac::consumer_of(who, 7));
     let report = DeathReport { address, group, consumer, secret: 7, is_shared: false };
-    ask(AdminRequest::ConsumerDied(report))
+    admin_frame(AdminRequest::ConsumerDied(report))
 }
 
 impl Shop {
@@ -333,27 +338,29 @@ fn act_as_tenant(shop: &mut Shop, eve: ConnectionId, draw: u64, stolen: Option<&
 }
 
 /// What billing is told in a seeded run, and whether `eve` has learnt the reason of one of its dead
-/// letters. `turns`: requests of eve before each of billing.
-fn run_beside_tenant(rules: [&[&str]; 2], seed: u64, turns: u64) -> (Vec<String>, bool) {
+/// letters. `requests`: requests of eve before each of billing.
+fn run_beside_tenant(rules: [&[&str]; 2], seed: u64, requests: u64) -> (Vec<String>, bool) {
     let mut shop = Shop::new();
     let billing = shop.team("billing", rules[0]);
     let eve = shop.team("eve", rules[1]);
     assert_eq!(shop.code(billing, &create(SHARED, "billing")), None);
-    let mut told = Vec::new();
+    let (mut reported, mut learnt) = (Vec::new(), String::new());
     for step in 0..12 {
         shop.send(1);
         let pulled = shop.pull(billing, SHARED, "billing");
-        for turn in 0..turns {
+        for request in 0..requests {
             let stolen = pulled.as_ref().map(|(receipt, _)| receipt);
-            act_as_tenant(&mut shop, eve, mix(seed << 32 | step << 16 | turn), stolen);
+            act_as_tenant(&mut shop, eve, mix(seed << 32 | step << 16 | request), stolen);
+            learnt += &format!("{:?}", shop.world.take(eve));
         }
         let Some((receipt, message)) = pulled else { continue };
         let actions = [SettleAction::Ack, SettleAction::DeadLetter, SettleAction::Release];
         let frame = use_receipt(&receipt, actions[mix(seed ^ step) as usize % 3], "a secret");
-        told.push(format!("{message}: {:?}", shop.code(billing, &frame)));
+        reported.push(format!("{message}: {:?}", shop.code(billing, &frame)));
     }
-    told.extend(shop.letters(billing).into_iter().flatten());
-    (told, format!("{:?}", shop.world.take(eve)).contains("a secret"))
+    reported.extend(shop.letters(billing).into_iter().flatten());
+    learnt.extend(shop.letters(eve).into_iter().flatten());
+    (reported, learnt.contains("a secret"))
 }
 
 #[test]
@@ -366,11 +373,11 @@ fn a_generated_tenant_with_a_group_of_its_own_changes_nothing_that_another_group
         [&["use:shop", "admin:shop.orders"], &["use:shop@eve"]],
     ];
     for (seed, rules) in (0..8).zip(all.into_iter().cycle()) {
-        let own = |(told, has_learnt): (Vec<String>, bool)| {
+        let own = |(reported, has_learnt): (Vec<String>, bool)| {
             // An administrator of the address also sees the dead letters of eve.
             let is_admin = rules[0].contains(&"admin:shop.orders");
-            let told = told.into_iter().filter(|it| !(is_admin && it.contains("eve")));
-            (Vec::from_iter(told), has_learnt)
+            let reported = reported.into_iter().filter(|it| !(is_admin && it.contains("eve")));
+            (Vec::from_iter(reported), has_learnt)
         };
         let (alone, _) = run_beside_tenant(rules, seed, 0);
         assert!(alone.len() >= 12, "{alone:?}");
@@ -381,7 +388,7 @@ fn a_generated_tenant_with_a_group_of_its_own_changes_nothing_that_another_group
 #[test]
 fn the_generated_tenant_does_harm_in_an_open_group() {
     let open: [&[&str]; 2] = [&["use:shop", "admin:shop"], &PLAIN];
-    let (told, has_learnt) = run_beside_tenant(open, 1, 6);
-    assert_ne!(told, run_beside_tenant(open, 1, 0).0);
+    let (reported, has_learnt) = run_beside_tenant(open, 1, 6);
+    assert_ne!(reported, run_beside_tenant(open, 1, 0).0);
     assert!(has_learnt);
 }

@@ -57,6 +57,9 @@ pub(super) fn change_of(request: &AdminRequest) -> Option<(&'static str, String)
         AdminRequest::GroupLimitWait { address, group, .. } => {
             ("group set", format!("{address} {group}"))
         }
+        AdminRequest::GroupGive { address, group, to } => {
+            ("access give", format!("{to} {address} {group}"))
+        }
         AdminRequest::WildcardSet { address, .. } => ("address set", address.to_string()),
         AdminRequest::OwnSettingsChange(change) => {
             ("address own settings", change.address.to_string())

@@ -117,6 +117,11 @@ pub(super) enum Goal {
     /// Commit an event about one message, in its shard.
     Single(ShardId, Event),
     DeadLetters(DeadLetterRequest),
+    /// Redrive only the dead letters of these groups.
+    RedriveOwn {
+        request: DeadLetterRequest,
+        groups: std::collections::BTreeSet<GroupName>,
+    },
     Export(ExportRequest),
     Watch(WatchRequest),
 }
@@ -184,6 +189,7 @@ impl Goal {
     ///
     /// * `is_fresh`: this node knows everything that the cluster shard had committed when the
     ///   operation began.
+    #[expect(clippy::too_many_lines, reason = "a table with one arm for each goal")]
     pub(super) fn step(&mut self, cx: &Context, phase: &mut Phase, is_fresh: bool) -> Step {
         let catalog = cx.shards.catalog();
         match self {
@@ -225,6 +231,11 @@ impl Goal {
             Self::Catalog(event) => commit(cx, event, phase, is_fresh),
             Self::DeadLetters(request) => {
                 send_once(cx, request.about(), ShardRequest::DeadLetters(request.clone()), phase)
+            }
+            Self::RedriveOwn { request, groups } => {
+                let own =
+                    ShardRequest::RedriveOwn { request: request.clone(), groups: groups.clone() };
+                send_once(cx, request.about(), own, phase)
             }
             Self::Export(request) => export(cx, request, phase),
             Self::Watch(request) => watch(cx, request, phase),

@@ -697,6 +697,7 @@ impl Operation {
             | Goal::Seek { .. }
             | Goal::Single(..)
             | Goal::RemoveGroup { .. }
+            | Goal::RedriveOwn { .. }
             | Goal::DeadLetters(_) => AdminResponse::Count { messages: self.count, skipped: None },
         };
         cx.actions.respond(&self.client, &AdminReply(response));

@@ -3,8 +3,10 @@
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use swarmmq_admin::{
-    access::{AccessRequest, QuotaChanges, Quotas},
-    address, address_limits, format,
+    access::{AccessRequest, QuotaChanges, Quotas, Verb},
+    address, address_limits,
+    dead_letter::DeadLetterRequest,
+    format,
     group::{ControlChange, DeathReport, GroupRequest},
     own_settings::OwnSettingsChange,
     placement::{self, Move},
@@ -41,7 +43,12 @@ use super::{
     group::GroupGoal,
     trials,
 };
-use crate::{context::Context, messages::action::Identity, rights, wording::name_nodes};
+use crate::{
+    context::Context,
+    messages::action::Identity,
+    rights::{self, Rights},
+    wording::name_nodes,
+};
 
 /// Longest overlap in which the previous token stays valid, and longest validity of a join token.
 const TOKEN_TIME_MAX: Duration = Duration::from_hours(366 * 24);
@@ -83,6 +90,9 @@ pub(super) fn goal_of(
         }
         AdminRequest::Group(GroupRequest::Control { address, group, change }) => {
             control_goal((address, group), change)?
+        }
+        AdminRequest::GroupGive { address, group, to } => {
+            Goal::Catalog(CatalogEvent::GroupGiven { address, group, to })
         }
         AdminRequest::GroupLimitWait { address, group, wait_max } => {
             Goal::Catalog(CatalogEvent::GroupWaitLimited { address, group, wait_max })
@@ -133,10 +143,23 @@ pub(super) fn goal_of(
         AdminRequest::BackupCompleted => Goal::Catalog(CatalogEvent::BackupCompleted),
         AdminRequest::BackupFollowed(until) => Goal::Catalog(CatalogEvent::BackupFollowed(until)),
         AdminRequest::Restored { .. } => Goal::Catalog(CatalogEvent::AddressRestored),
-        AdminRequest::DeadLetters(request) => Goal::DeadLetters(request),
+        AdminRequest::DeadLetters(request) => dead_letters_goal(cx, identity, request),
         AdminRequest::Export(request) => Goal::Export(request),
         request => Goal::Inspect(request),
     })
+}
+
+/// A principal that does not administrate the address redrives only the letters of its own groups.
+fn dead_letters_goal(cx: &Context, identity: &Identity, request: DeadLetterRequest) -> Goal {
+    let (catalog, address) = (cx.shards.catalog(), request.about().0);
+    let restricted = Rights::of_client(catalog, identity).filter(|rights| {
+        matches!(request, DeadLetterRequest::Redrive { .. })
+            && !rights.allows(Verb::Admin, Some(address.as_str()))
+    });
+    match restricted {
+        Some(rights) => Goal::RedriveOwn { groups: rights.own_groups(catalog, address), request },
+        None => Goal::DeadLetters(request),
+    }
 }
 
 fn create_goal(

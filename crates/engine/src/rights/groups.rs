@@ -15,7 +15,7 @@ use swarmmq_protocol::id::{Address, GroupName};
 
 use super::{Denied, Rights};
 
-const LETTERS_OF_OTHERS: &str = "a group of this queue gets the dead letters of all groups, and some of those are closed to this principal\nnext: read its own with `swarmmq dlq ls`, or allow it all of them with a rule that names the queue";
+const LETTERS_OF_OTHERS: &str = "a group of this queue gets the dead letters of all groups, and some of those are closed to this principal\nnext: read its own with `swarmmq dlq ls`, and put them back with `swarmmq dlq redrive`";
 
 impl Rights<'_> {
     /// Checks that it may do all of `verbs` in a group, which need not exist yet.
@@ -54,7 +54,7 @@ impl Rights<'_> {
         let why = match catalog.barrier(self.name, self.rules, address, group) {
             None => return Ok(()),
             Some(Barrier::Confined) => {
-                "its rules for this address name other groups, and it has only those"
+                "its rules for this address name other groups, and it has only those\nnext: name its own group, as with --group"
             }
             Some(Barrier::Named) => {
                 "the group is closed, because a rule of another principal names it"
@@ -78,6 +78,29 @@ impl Rights<'_> {
         } else {
             self.check_open(catalog, address, group)
         }
+    }
+
+    /// The groups of `address` that are closed to others, and in which it may settle.
+    pub(crate) fn own_groups(self, catalog: &Catalog, address: &Address) -> BTreeSet<GroupName> {
+        let existing = catalog.addresses.get(address).into_iter().flat_map(|it| it.groups.keys());
+        let is_own =
+            |group: &&GroupName| catalog.is_own_group(self.name, self.rules, address, group);
+        existing.filter(is_own).cloned().collect()
+    }
+
+    /// Checks that it administrates `address`, or that `group` is its own. `None`: any group.
+    pub(crate) fn check_own(
+        self,
+        catalog: &Catalog,
+        address: &Address,
+        group: Option<&GroupName>,
+    ) -> Result<(), Denied> {
+        let is_allowed = self.allows(Verb::Admin, Some(address.as_str()))
+            || !address.is_dead_letter() && {
+                let own = self.own_groups(catalog, address);
+                group.map_or(!own.is_empty(), |group| own.contains(group))
+            };
+        if is_allowed { Ok(()) } else { Err(Denied::rule(Verb::Admin, Some(address.as_str()))) }
     }
 
     /// Whether it administrates `address`, or has a rule for the dead-letter queue itself.

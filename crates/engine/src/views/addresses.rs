@@ -101,6 +101,11 @@ pub(crate) fn inspect(
         AdminRequest::OwnSettingsList { wildcard, after } => {
             list_own_settings(cx.shards.catalog(), wildcard, after.as_ref(), is_visible)
         }
+        AdminRequest::ClosedGroups { after } => {
+            let page = cx.shards.catalog().closed_groups.after(after.as_ref()).take(ADDRESS_PAGE_MAX);
+            let page = page.map(|(at, group, name)| ((at.clone(), group.clone()), name.clone()));
+            Ok(AdminResponse::ClosedGroups(page.collect()))
+        }
         AdminRequest::GroupsOfPrincipal { name, after } => {
             Ok(rights::groups_of(cx.shards.catalog(), name, after.as_ref()))
         }

@@ -381,13 +381,15 @@ impl Queue {
         if message.due_at().is_some() {
             return Some(message);
         }
-        self.deleted.include(offset);
+        let mut is_wanted = false;
         for group in self.groups.values_mut() {
             if group.wants(offset) {
+                is_wanted = true;
                 group.dequeue((&self.messages, self.order), offset, &message);
             }
             group.settled.remove(offset..offset + 1);
         }
+        self.deleted.include(offset, !is_wanted && self.is_missed(&message));
         Some(message)
     }
 
@@ -404,7 +406,7 @@ impl Queue {
         mut removed: impl FnMut(&Message),
     ) {
         self.messages.remove_all(offsets.clone(), |offset, message| {
-            self.deleted.include(offset);
+            self.deleted.include(offset, !message.is_redriven);
             self.bytes -= u64::from(message.length);
             removed(message);
         });
@@ -422,7 +424,7 @@ impl Queue {
         let is_named = |chunk: &Packed| self.groups.values().any(|it| it.names(chunk.offsets()));
         let gone =
             self.messages.remove_chunks(|it| !it.has_redriven() && is_gone(it) && !is_named(it));
-        gone.iter().for_each(|chunk| self.deleted.include(*chunk.offsets().end()));
+        gone.iter().for_each(|chunk| self.deleted.include(*chunk.offsets().end(), true));
         self.bytes -= gone.iter().map(|it| it.payload_bytes()).sum::<u64>();
         if self.doubles > 0 && !gone.is_empty() {
             self.doubles = self.count_doubles();
@@ -434,7 +436,7 @@ impl Queue {
     pub(crate) fn purge(&mut self) -> (MessageIndex, MessageIndex) {
         self.groups.values_mut().for_each(|group| group.forget_messages());
         if let Some(last) = self.messages.last_offset() {
-            self.deleted.include(last);
+            self.deleted.include(last, true);
         }
         (self.doubles, self.bytes) = (0, 0);
         (self.messages.take(), self.delayed.take())

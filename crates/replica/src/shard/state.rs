@@ -451,7 +451,7 @@ mod tests {
         let create = || Queue::new(address.clone(), layout, Default::default(), 1);
         state.data.queues.get_or_create(&address, create);
         let digest = state.digest();
-        state.data.queues.restore_deletions(&[(address.clone(), 42)].into());
+        state.data.queues.restore_deletions(&[(address.clone(), (42, 7))].into());
 
         let whole = ReplicaState::read(&state.to_bytes(), Bugs::NONE).unwrap();
         let moved = ReplicaState::read_portable(&state.to_portable().concat(), Bugs::NONE).unwrap();

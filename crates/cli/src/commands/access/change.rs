@@ -317,7 +317,8 @@ impl Edit {
             Self::Deny(_, given) => {
                 let gone = || given.iter().flat_map(|(_, rules)| &rules.0);
                 let overlaps = |a: &Rule, b: &Rule| {
-                    a.verb == b.verb && a.pattern.intersection(&b.pattern).is_some()
+                    let shares_group = a.group.is_none() || b.group.is_none() || a.group == b.group;
+                    a.verb == b.verb && shares_group && a.pattern.intersection(&b.pattern).is_some()
                 };
                 let rules = change.new.contents.members[name].rules.0.iter();
                 let left = listed(rules.filter(|left| gone().any(|it| overlaps(left, it))));

@@ -60,7 +60,7 @@ pub(super) fn describe_left(groups: &[(Address, GroupName)]) -> Vec<String> {
         return Vec::new();
     }
     let mut lines = vec![format!(
-        "it leaves {} behind; each keeps its messages until `swarmmq group rm ADDRESS GROUP`, and is open to other principals unless a rule names it:",
+        "it leaves {} behind; each keeps its messages until `swarmmq group rm ADDRESS GROUP`, and is open to other principals with its dead letters, unless a rule names it:",
         counted(groups.len() as u64, "group")
     )];
     let shown = groups.iter().take(GROUPS_SHOWN_MAX);
@@ -80,7 +80,7 @@ pub(super) fn closings(old: &Members, new: &Members) -> Vec<String> {
         if !losers.is_empty() {
             let prefix = pattern.as_str();
             warnings.push(format!(
-                "note: the group {group} of {prefix} is now closed to {}; without `admin` they also cannot receive from its dead-letter queue",
+                "note: the group {group} of {prefix} is now closed to {}; without `admin` they also cannot receive from the dead-letter queues there",
                 losers.join(", ")
             ));
         }

@@ -15,7 +15,7 @@ use swarmmq_admin::{
 use swarmmq_client::SwarmMq;
 use swarmmq_definitions::{AccessAction, values};
 use swarmmq_protocol::{
-    id::NameError,
+    id::{Address, GroupName, NameError},
     limits::RULES_MAX,
     principal::{PrincipalName, ROOT},
 };
@@ -85,6 +85,14 @@ enum AccessCommand {
         /// NAME=NUMBER, e.g. connections=100
         #[arg(required = true, value_parser = quota)]
         quotas: Vec<(Quota, u64)>,
+    },
+    /// Close a group to all other principals, as if this one had created it
+    Give {
+        /// Name of the principal
+        name: String,
+        /// The group, e.g. shop.orders@analytics
+        #[arg(value_name = "ADDRESS@GROUP", value_parser = values::group_at)]
+        group: (Address, GroupName),
     },
     /// Replace keys while clients run: those of all messages, or those that one principal has
     Rotate {
@@ -160,12 +168,17 @@ pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Ou
         }
         AccessCommand::Quota { name, quotas: changes } => {
             let request = AccessRequest::Bound { name: principal(name)?, quotas: quotas(changes)? };
+            return connect_and_change(target, name, AdminRequest::Access(request), as_json).await;
+        }
+        AccessCommand::Give { name, group } => {
+            let (address, group) = group.clone();
+            let request = AdminRequest::GroupGive { address, group, to: principal(name)? };
             return connect_and_change(target, name, request, as_json).await;
         }
         AccessCommand::Disable { name } | AccessCommand::Enable { name } => {
             let enabled = matches!(args.command, AccessCommand::Enable { .. });
             let request = AccessRequest::Enable { name: principal(name)?, enabled };
-            return connect_and_change(target, name, request, as_json).await;
+            return connect_and_change(target, name, AdminRequest::Access(request), as_json).await;
         }
         AccessCommand::Ls | AccessCommand::Keys | AccessCommand::Show { .. } => {
             return inspect(&args.command, target, as_json).await;
@@ -191,11 +204,17 @@ pub(crate) async fn run_step(
         AccessAction::Deny(texts) => Edit::Deny(name.clone(), denied(texts)?),
         AccessAction::Remove => Edit::Remove(name.clone()),
         AccessAction::Quota(given) => {
-            return send(AccessRequest::Bound { name: name.clone(), quotas: quotas(given)? }).await;
+            let request = AccessRequest::Bound { name: name.clone(), quotas: quotas(given)? };
+            return send(AdminRequest::Access(request)).await;
+        }
+        AccessAction::Give(address, group) => {
+            let (address, group) = (address.clone(), group.clone());
+            return send(AdminRequest::GroupGive { address, group, to: name.clone() }).await;
         }
         AccessAction::Enable | AccessAction::Disable => {
             let enabled = *action == AccessAction::Enable;
-            return send(AccessRequest::Enable { name: name.clone(), enabled }).await;
+            let request = AccessRequest::Enable { name: name.clone(), enabled };
+            return send(AdminRequest::Access(request)).await;
         }
     };
     edit.carry_out(&master().operator, &master().client, context.as_json).await
@@ -204,7 +223,7 @@ pub(crate) async fn run_step(
 async fn connect_and_change(
     target: &Target,
     name: &str,
-    request: AccessRequest,
+    request: AdminRequest,
     as_json: bool,
 ) -> Outcomes<u8> {
     let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
@@ -217,11 +236,12 @@ async fn connect_and_change(
 async fn change(
     client: &SwarmMq,
     name: &str,
-    request: AccessRequest,
+    request: AdminRequest,
     as_json: bool,
 ) -> Outcomes<()> {
-    let disables = matches!(request, AccessRequest::Enable { enabled: false, .. });
-    client.admin(AdminRequest::Access(request)).await?;
+    let disables =
+        matches!(request, AdminRequest::Access(AccessRequest::Enable { enabled: false, .. }));
+    client.admin(request).await?;
     if as_json {
         print(&json!({ "principal": name, "changed": true }));
         return Ok(());

@@ -6,14 +6,14 @@ use futures_util::TryStreamExt;
 use swarmmq_admin::access::{AccessRequest, PrincipalInfo};
 use swarmmq_client::{AdminRequest, AdminResponse, Code, SwarmMq};
 use swarmmq_definitions::{AddressAction, Definitions, State, Step, addresses_to_read};
-use swarmmq_protocol::id::Address;
+use swarmmq_protocol::{id::Address, limits::ADDRESS_PAGE_MAX};
 
 use crate::support::{
     address_change::losses,
     addresses::{SoFar, address, count, dead_letter_count, info},
     definitions::file_failure,
-    output::Outcomes,
-    own_settings,
+    output::{Outcomes, note},
+    own_settings, parse,
     pipeline::pipelined,
     reasons::unexpected,
     settings,
@@ -22,10 +22,34 @@ use crate::support::{
 /// Everything that the principal administers or sees.
 pub(super) async fn whole(client: &SwarmMq) -> Outcomes<State> {
     let listed = list(client).await?;
+    note_metadata(client, &listed).await?;
     let mut state = State::default();
     add_addresses(client, &mut state, listed).await?;
+    for (address, group) in state.paused_at(parse::now()) {
+        note(format!("warning: group {group} of {address} is paused, which a file does not say"));
+    }
     add_access_and_settings(client, &mut state, &Definitions::default()).await?;
     Ok(state)
+}
+
+/// Warns if addresses have definitions that only the program which made them can write.
+async fn note_metadata(client: &SwarmMq, listed: &[Address]) -> Outcomes<()> {
+    let plain = listed.iter().filter(|it| !it.is_reserved() && !it.is_dead_letter());
+    let requests = plain.map(|address| async move {
+        let response = client.admin(AdminRequest::MetadataGet { address: address.clone() }).await;
+        let found = unless_refused(response.map_err(Into::into), Code::NoSuchAddress)?.flatten();
+        let has_some = matches!(found, Some(AdminResponse::Metadata(it)) if !it.content.is_empty());
+        Outcomes::Ok(has_some.then_some(address))
+    });
+    let found: Vec<Option<&Address>> = pipelined(requests).try_collect().await?;
+    let found = Vec::from_iter(found.into_iter().flatten());
+    if let Some(first) = found.first() {
+        note(format!(
+            "warning: this lacks the attributes, subscriptions and bindings that SQS, SNS or Celery keep at {} of the addresses, such as {first}\n  next: in another cluster, let their programs create those queues before `apply`",
+            found.len()
+        ));
+    }
+    Ok(())
 }
 
 /// What a plan for `file` depends on. It needs rules only for what `file` has tables for, and lacks
@@ -81,7 +105,30 @@ async fn add_access_and_settings(
     for principal in principals.iter().flatten() {
         state.add_principal(principal);
     }
+    if principals.is_some() {
+        add_closed_groups(client, state).await?;
+    }
     Ok(())
+}
+
+async fn add_closed_groups(client: &SwarmMq, state: &mut State) -> Outcomes<()> {
+    let mut after = None;
+    loop {
+        let response = client.admin(AdminRequest::ClosedGroups { after }).await;
+        // A node that does not know the request has no closed groups.
+        let page = match unless_refused(response.map_err(Into::into), Code::Version)? {
+            Some(Some(AdminResponse::ClosedGroups(page))) => page,
+            Some(_) => return Err(unexpected()),
+            None => return Ok(()),
+        };
+        for ((address, group), principal) in &page {
+            state.add_closed_group(address, group, principal);
+        }
+        if page.len() < ADDRESS_PAGE_MAX {
+            return Ok(());
+        }
+        after = page.last().map(|(last, _)| last.clone());
+    }
 }
 
 async fn principals(client: &SwarmMq) -> Outcomes<Vec<PrincipalInfo>> {

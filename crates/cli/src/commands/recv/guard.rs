@@ -4,8 +4,8 @@
 //! The guard is a separate process. It reads lines from a pipe:
 //!
 //! * `TOKEN GROUP`, first: the death token of the consumer, and its group.
-//! * `MARK GROUP DEADLINE [ADDRESS]`: the job is killed then, in nanoseconds of the monotonic clock.
-//!   The first line of a job has the address of its message.
+//! * `MARK GROUP DEADLINE [ADDRESS]`: the job is killed then, in nanoseconds of the monotonic
+//!   clock. The first line of a job has the address of its message.
 //! * `MARK`: the job has ended. The guard responds with one byte: 1 if it had killed the job.
 //!
 //! The pipe closes when `recv` exits, for whatever reason. Then the guard kills the remaining jobs

@@ -9,7 +9,7 @@ use super::{RecvArgs, Unopened};
 use crate::support::{
     addresses::address,
     discover::Target,
-    groups::note_lost_history,
+    groups::{note_lost_history, note_no_history},
     line::{Format, Line},
     output::{Failure, Outcomes},
     writer::Writer,
@@ -47,6 +47,7 @@ async fn print(args: &RecvArgs, client: &SwarmMq, format: Format) -> Outcomes<u8
     let mut peeking = if args.delayed {
         client.peek_delayed(name, number).await?
     } else if args.follow {
+        note_no_history(client, &address(name)?).await?;
         client.follow(name, args.from).await?
     } else {
         client.peek_pages(name, args.from, number).await?
