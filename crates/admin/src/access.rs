@@ -549,7 +549,7 @@ mod tests {
             assert_eq!(rules.add(text), Err(RuleError::VerbWithoutGroups));
         }
         assert_eq!(rules.add("use:a.dlq@g"), Err(RuleError::GroupOfDeadLetters));
-        for text in ["use:a@", "use:a@g..h", "use:a@*", "use:a@g.h", "use:a@_g"] {
+        for text in ["use:a@", "use:a@g..h", "use:a@*", "use:a@g@h", "use:a@_g"] {
             assert!(matches!(rules.add(text), Err(RuleError::Group(_))), "{text}");
         }
         assert_eq!(rules, Rules::default());

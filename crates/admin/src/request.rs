@@ -247,7 +247,7 @@ variants! {
             keeps: bool,
         } = 71,
         /// Request about principals or join tokens.
-        Access(AccessRequest) = 18..=25 | 150..=169,
+        Access(AccessRequest) = 18..=25 | 150..=152,
         /// Lists one page of the groups that a principal has created, or that its rules name.
         GroupsOfPrincipal {
             /// The principal.

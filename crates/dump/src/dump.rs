@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use swarmmq_admin::transfer::{GivenUp, InventoryItem, InventoryPage, InventoryQuery};
 use swarmmq_client::{
     Address, AddressInfo, Code, Due, Error, GroupName, Lifetime, Offset, Seen, ShardId, SwarmMq,
+    WallTime,
 };
 use swarmmq_operate::{
     failure::{Failure, Outcomes},
@@ -223,7 +224,8 @@ fn record_of(
         headers: seen.headers,
         body: seen.body,
         priority: seen.delivery.priority,
-        due: item.listed.due_at.map(Due::At),
+        // A shard adds a millisecond to the time that it is given, so that nothing comes early.
+        due: item.listed.due_at.map(|at| Due::At(WallTime(at.0.saturating_sub(1)))),
         expires_at: item.expires_at,
         given_up,
         ..Record::default()

@@ -139,6 +139,7 @@ def options():
         ("Admin start: Some(Oldest), lifetime: Idle(60s)", 0x30, b"\x2a" + address + group + leb128(1, 1, 2, 60_000)),
         ("Admin start: Some(Time(", 0x30, b"\x2a" + address + group + leb128(1, 3, TIME_MS, 1)),
         *((f"Admin is_after: {text}", 0x30, b"\x2a" + address + group + leb128(1, 4, address_hash, 3, 41, after, 0)) for after, text in flags),
+        ("Admin is_shared: false", 0x30, b"\x71" + address + group + bytes(16) + bytes(16) + b"\0"),
         ("Admin after: None", 0x30, b"\x4f" + name("shop.>") + b"\0"),
         ("AdminReply first_missing: None, limit_reached: None", 0x31, group_info([0])),
         ("AdminReply limit_reached: Some(Leases)", 0x31, group_info([1, 1])),
@@ -307,7 +308,6 @@ def admin():
         ("Inventory", 130, [group], [(message, 7, 6, 5, 300, TIME_MS, none, some(progress), some(TIME_MS), some(5), [0])], some(8), 9),
         ("GroupsOfPrincipal", 140, [(address, group)]),
         ("ClosedGroups", 142, [(address, group, till)]),
-        ("Principals", 24, [(till, 1, key, none, 0, [(2, f"{address}@{group}"), (3, f"{address}@{group}")], [], 0, 1, 0, 0)]),
         ("KeyUses", 150, some([(1 << 40, [address])])),
         ("Overlaps", 151, [(till, TIME_MS)]),
     ]

@@ -12,7 +12,7 @@ use swarmmq_client::{Message, Options, SwarmMq, parse_rfc3339};
 
 use crate::{
     backup::{json, run},
-    cluster::{Dev, Running, column, fails, get, last, lines, ok},
+    cluster::{Dev, Running, column, fails, fails_as_json, get, last, lines, ok},
     nodes::PATIENCE,
 };
 
@@ -55,11 +55,13 @@ async fn fill(dev: &Dev) {
     ] {
         let puller = client.puller("shop", group).await.unwrap();
         for reason in reasons {
-            let leased = puller.receive(1, PATIENCE.min(std::time::Duration::from_secs(10)), None).await.unwrap();
-            match *reason {
-                "" => puller.ack(&leased[0].receipt).await.unwrap(),
-                reason => puller.dead_letter(&leased[0].receipt, reason).await.unwrap(),
+            let time = std::time::Duration::from_secs(20);
+            let leased = puller.receive(1, time, time).await.unwrap().remove(0).unwrap();
+            let status = match *reason {
+                "" => client.ack(&leased.receipt).await.unwrap(),
+                reason => client.dead_letter(&leased.receipt, reason).await.unwrap(),
             };
+            assert_eq!(status, swarmmq_client::ReceiptStatus::Done);
         }
     }
     json(dev, "dlq redrive shop --reason again");
@@ -126,7 +128,8 @@ async fn another_cluster_has_the_same_messages_after_a_dump_and_two_loads() {
     received.retain(|it| it["key"] == "k");
     assert_eq!(bodies(&received), ["redriven", "dead"]);
     assert_eq!(json(&new, "load all.jsonl"), result(0, 11));
-    let needs = |it: &&Value| it["groups"].as_array().is_some_and(|it| it.contains(&"billing".into()));
+    let needs =
+        |it: &&Value| it["groups"].as_array().is_some_and(|it| it.contains(&"billing".into()));
     let left = Vec::from_iter(dumped(&new, "shop").iter().filter(needs).cloned());
     assert_eq!(bodies(&left), ["later", "brief"]);
 }
@@ -142,7 +145,10 @@ fn each_line_is_stored_once_however_its_file_is_saved_and_whatever_other_files_h
     assert_eq!(json(&dev, "load first --to a"), result(3, 0));
 
     let saved = format!("\u{feff}{line}\r\n\r\n{line}\r\n{{\"body\": {{\"n\": 1}}}}");
-    assert_eq!(last(&dev.pipe(&["load", "-", "--to", "a", "--json"], saved.as_bytes())), result(0, 3));
+    assert_eq!(
+        last(&dev.pipe(&["load", "-", "--to", "a", "--json"], saved.as_bytes())),
+        result(0, 3)
+    );
     write(&dev, "second", &format!("{line}\n"));
     assert_eq!(json(&dev, "load second --to a"), result(1, 0));
     assert_eq!(json(&dev, "load second --to a --label again"), result(1, 0));
@@ -200,7 +206,10 @@ fn a_load_that_is_killed_shows_no_group_what_it_has_settled_and_continues_in_ord
     assert_eq!(bodies(&all), Vec::from_iter((0..COUNT).map(|n| n.to_string())));
     for (n, message) in all.iter().enumerate() {
         let is_needed = n % 3 == 0 && n > 3;
-        assert_eq!(message["groups"], if is_needed { json!(["fast", "slow"]) } else { json!(["slow"]) });
+        assert_eq!(
+            message["groups"],
+            if is_needed { json!(["fast", "slow"]) } else { json!(["slow"]) }
+        );
     }
 }
 
@@ -226,7 +235,8 @@ impl Amazon {
     /// Moves `queue` to the address `to` of `dev`, with credentials from a file.
     fn load(&self, dev: &Dev, queue: &str, to: &str) -> Output {
         let keys = "[default]\naws_access_key_id = any\naws_secret_access_key = any\n";
-        let mut load = dev.command(&["load", "--from", &format!("sqs://{queue}"), "--to", to, "--json"]);
+        let mut load =
+            dev.command(&["load", "--from", &format!("sqs://{queue}"), "--to", to, "--json"]);
         load.env_clear().env("AWS_ENDPOINT_URL_SQS", &self.endpoint).env("AWS_REGION", "us-east-1");
         load.env("AWS_SHARED_CREDENTIALS_FILE", write(dev, "credentials", keys)).output().unwrap()
     }
@@ -235,14 +245,16 @@ impl Amazon {
 #[test]
 fn a_fifo_backlog_moves_from_sqs_in_order_with_its_attributes() {
     let (amazon, dev) = (Amazon::up(), Dev::up());
-    amazon.call("/?Action=CreateQueue&QueueName=q.fifo&Attribute.1.Name=FifoQueue&Attribute.1.Value=true");
+    amazon.call(
+        "/?Action=CreateQueue&QueueName=q.fifo&Attribute.1.Name=FifoQueue&Attribute.1.Value=true",
+    );
     let colour = "MessageAttribute.1.Name=colour&MessageAttribute.1.Value.DataType=String&MessageAttribute.1.Value.StringValue=red";
     for n in 0..45 {
         let names = format!("MessageGroupId=g{}&MessageDeduplicationId={n}", n % 2);
         amazon.call(&format!("/0/q.fifo?Action=SendMessage&MessageBody={n}&{names}&{colour}"));
     }
-    fails(&amazon.load(&dev, "other", "a"), 4, &["QueueDoesNotExist"]);
-    fails(&amazon.load(&dev, "q.fifo", "a"), 1, &["no address a"]);
+    fails_as_json(&amazon.load(&dev, "other", "a"), 4, "source_failed", &["QueueDoesNotExist"]);
+    fails_as_json(&amazon.load(&dev, "q.fifo", "a"), 1, "no_such_address", &["no address a"]);
     json(&dev, "address create a --order key");
     let moved = amazon.load(&dev, "q.fifo", "a");
     ok(&moved);

@@ -28,6 +28,7 @@ mod daily_tools;
 mod demo;
 mod dev_sqs;
 mod disk;
+mod dump;
 mod five_nodes;
 mod following;
 mod greed;
