@@ -74,7 +74,8 @@ pub(crate) fn uses(cx: &Context) -> ShardUses {
     for shard in cx.shards.iter().filter(|shard| shard.is_serving() && !shard.is_clusters()) {
         shards.insert(shard.id());
         for (address, used) in shard.data().used_keys() {
-            let prefix = Pattern::parse(address.keyed_as()).unwrap_or(Pattern::All);
+            // Dead letters stay sealed for their address.
+            let prefix = Pattern::parse(address.base().keyed_as()).unwrap_or(Pattern::All);
             used.into_iter().for_each(|id| uses.add(id, prefix.clone()));
         }
     }
