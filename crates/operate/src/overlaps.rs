@@ -15,8 +15,8 @@ use crate::{
     reasons::unexpected,
 };
 
-/// Schedules a roster for each overlap in `roster`, which the cluster has just accepted. If there
-/// are too many, the last one ends all others, and that is an error.
+/// Schedules a roster for each end of an overlap in `roster`, which the cluster has just accepted.
+/// If there are too many, the last one ends all others, and that is an error.
 pub(crate) async fn schedule_ends(
     master: &MasterKey,
     client: &SwarmMq,
@@ -35,9 +35,12 @@ pub(crate) async fn schedule_ends(
     names.sort_by_key(|name| ends.get(*name).copied());
     // Every node holds them in memory.
     let count_max = (ROSTER_BYTES_MAX / roster.to_bytes().len()).clamp(1, SCHEDULED_MAX);
-    let (single, rest) = names.split_at(names.len().min(count_max) - 1);
+    // After a theft of the master key, the overlaps of all principals end at the same time.
+    let endings = Vec::from_iter(names.chunk_by(|one, other| ends.get(*one) == ends.get(*other)));
+    let (single, rest) = endings.split_at(endings.len().min(count_max) - 1);
+    let together = rest.concat();
     let mut last = roster.clone();
-    for ending in single.chunks(1).chain([rest]) {
+    for ending in single.iter().copied().chain([together.as_slice()]) {
         last = master.roster_after_overlaps(&last, ending, &mut random).map_err(incomplete)?;
         let request = AccessRequest::ScheduleRoster(last.to_bytes());
         match client.admin(AdminRequest::Access(request)).await {
