@@ -52,6 +52,7 @@ pub fn config() -> Config {
         first_roster: FIRST_ROSTER.clone(),
         backup_key: MacKey::new([1; 32]).into(),
         admission_key: MacKey::new([2; 32]).into(),
+        identities: Vec::new(),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: 8 << 10,
         secret: PrivateKey::new([1; 32]),
@@ -226,6 +227,7 @@ impl World {
             principal: ROOT.into(),
             key: ROOT_KEY.clone(),
             admission: MacKey::new([2; 32]),
+            node: None,
         };
         let mut handshake = ClientHandshake::start(credential, [4; 32], &mut out);
         for _ in 0..2 {

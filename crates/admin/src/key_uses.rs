@@ -41,6 +41,13 @@ impl KeyUses {
         }
     }
 
+    /// Forgets all uses that overlap one of these `prefixes`.
+    pub fn remove(&mut self, prefixes: &[Pattern]) {
+        for used in self.prefixes.values_mut() {
+            used.retain(|used| prefixes.iter().all(|prefix| prefix.intersection(used).is_none()));
+        }
+    }
+
     /// Makes it fit a frame: the epochs with most prefixes count as used everywhere.
     #[must_use]
     pub fn bounded(mut self) -> Self {

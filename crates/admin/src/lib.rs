@@ -21,6 +21,7 @@ pub mod histogram;
 pub mod history;
 pub mod join_token;
 pub mod json;
+pub mod key_scheme;
 pub mod key_uses;
 pub mod loss;
 pub mod message;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use swarmmq_codec::{Field, record};
+use swarmmq_codec::{BytesMut, DecodeError, Field, Reader, record};
 use swarmmq_protocol::{
     frame::WatchKeys,
     id::{KeyId, NodeId},
@@ -16,7 +16,10 @@ use swarmmq_protocol::{
     principal::{ROOT, Source},
 };
 
-use crate::access::{Pattern, Rules, Verb};
+use crate::{
+    access::{Pattern, Rules, Verb},
+    key_scheme::{Handover, Scheme, latest_master},
+};
 
 /// Bytes of the largest roster. It fits one frame, with the names of all principals beside it.
 pub const ROSTER_BYTES_MAX: usize = FRAME_BYTES_MAX - (64 << 10);
@@ -35,16 +38,43 @@ const METADATA_LABEL: &str = "swarmmq/metadata/v1";
 /// signed, and readers that do not know it take it for the hash of an author.
 pub const ROTATION_OWED: [u8; 16] = *b"rotation is owed";
 
-record! {
-    /// The part of a roster that every client gets. It names no principal.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub struct Edition {
-        /// Counts from 1.
-        pub version: u64 [max KeyId::VERSION_MAX],
-        /// A random number for this version, and for each one before it, the latest first.
-        pub lineage: Vec<[u8; 8]> [max LINEAGE_MAX],
-        /// Who may sign metadata: the [`author`] of each rule `admin`.
-        pub authors: BTreeSet<[u8; 16]>,
+/// The part of a roster that every client gets. It names no principal.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Edition {
+    /// `None`: it has the key scheme of release 0.2.0.
+    pub scheme: Option<Scheme>,
+    /// Counts from 1.
+    pub version: u64,
+    /// A random number for this version, and for each one before it, the latest first.
+    pub lineage: Vec<[u8; 8]>,
+    /// Who may sign metadata: the [`author`] of each rule `admin`.
+    pub authors: BTreeSet<[u8; 16]>,
+}
+
+/// Announces a scheme where release 0.2.0 has the version, which is never 0.
+const SCHEME_MARK: u8 = 0;
+
+impl Field for Edition {
+    fn put(&self, out: &mut BytesMut) {
+        if let Some(scheme) = &self.scheme {
+            out.extend_from_slice(&[SCHEME_MARK]);
+            scheme.put(out);
+        }
+        self.version.put(out);
+        self.lineage.put(out);
+        self.authors.put(out);
+    }
+
+    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut scheme = None;
+        if reader.peek().first() == Some(&SCHEME_MARK) {
+            reader.u8()?;
+            scheme = Some(Scheme::read(reader)?);
+        }
+        reader.limit(KeyId::VERSION_MAX, "version")?;
+        let version = Field::read(reader)?;
+        reader.limit(LINEAGE_MAX as u64, "lineage")?;
+        Ok(Self { scheme, version, lineage: Field::read(reader)?, authors: Field::read(reader)? })
     }
 }
 
@@ -86,6 +116,16 @@ impl Edition {
     pub fn follows(&self, earlier: &Self) -> bool {
         let steps = self.version.saturating_sub(earlier.version) as usize;
         steps >= LINEAGE_MAX || steps > 0 && self.lineage.get(steps) == earlier.lineage.first()
+    }
+
+    /// The replacements of the master key, the earliest first.
+    pub fn handovers(&self) -> &[Handover] {
+        self.scheme.as_ref().map_or(&[], |scheme| &scheme.handovers)
+    }
+
+    /// Whether `key` was the master key of an earlier version, and has been replaced.
+    pub fn has_replaced(&self, key: &PublicKey) -> bool {
+        self.handovers().iter().any(|handover| handover.previous == *key)
     }
 
     /// Whether a right was taken away while the roster had no space for new key epochs. Then
@@ -269,9 +309,45 @@ impl Roster {
         Self { master: master.public(), contents, signature, boxes: BTreeMap::new(), grants }
     }
 
-    /// Whether [`Roster::master`] has signed its contents. Cost: O(members + epochs).
+    /// Whether [`Roster::master`] has signed its contents, and each master key before has named the
+    /// next. Cost: O(members + epochs + handovers).
     pub fn is_authentic(&self) -> bool {
-        self.master.verify(ROSTER_LABEL, &[&self.contents.to_bytes()], &self.signature)
+        let handovers = self.contents.edition.handovers();
+        latest_master(handovers, &self.first_master()) == Some(self.master)
+            && self.master.verify(ROSTER_LABEL, &[&self.contents.to_bytes()], &self.signature)
+    }
+
+    /// The master key with which its cluster began. It tells clusters apart.
+    pub fn first_master(&self) -> PublicKey {
+        self.contents.edition.handovers().first().map_or(self.master, |first| first.previous)
+    }
+
+    /// Its master key and all before, the earliest first.
+    pub fn masters(&self) -> impl Iterator<Item = PublicKey> {
+        let replaced = self.contents.edition.handovers().iter().map(|handover| handover.previous);
+        replaced.chain([self.master])
+    }
+
+    /// Whether `key` is its master key, or was one before.
+    pub fn descends_from(&self, key: &PublicKey) -> bool {
+        self.master == *key || self.contents.edition.has_replaced(key)
+    }
+
+    /// Whether it has the master key of `earlier`, or one that has replaced that since.
+    pub fn continues_masters_of(&self, earlier: &Self) -> bool {
+        let [own, others] = [self, earlier].map(|roster| roster.contents.edition.handovers());
+        self.first_master() == earlier.first_master() && own.starts_with(others)
+    }
+
+    /// Whether it has key scheme 2.
+    pub fn has_scheme_2(&self) -> bool {
+        self.contents.edition.scheme.is_some()
+    }
+
+    /// Whether it has key scheme 2, which its cluster did not have at first. That needs data
+    /// format 4.
+    pub fn is_upgraded(&self) -> bool {
+        self.contents.edition.scheme.as_ref().is_some_and(|scheme| scheme.since > 1)
     }
 
     /// Reads a roster in hex, as files have it. `None`: it is damaged or not authentic.
@@ -337,7 +413,7 @@ impl Roster {
         };
         let epochs = owners.chain([(ROOT, ProducerId(0))]).map(epoch).collect();
         let lineage = (1..=version).rev().take(LINEAGE_MAX).map(u64::to_be_bytes).collect();
-        let edition = Edition { version, lineage, authors: BTreeSet::new() };
+        let edition = Edition { scheme: None, version, lineage, authors: BTreeSet::new() };
         Self::signed(&PrivateKey::new([b'm'; 32]), Contents { edition, members, epochs })
     }
 }

@@ -223,14 +223,21 @@ impl Access {
         }
     }
 
-    /// Replaces the roster. One of another master key begins anew: nodes use only that of their
+    /// Replaces the roster. One of another cluster begins anew: nodes use only that of their
     /// own keyring, and propose no other.
     fn set_roster(&mut self, time: WallTime, new: &Roster, overlap: Duration) -> Result<(), Code> {
         if !new.is_authentic() {
             return Err(Code::Forged);
         }
-        let old =
-            self.roster.as_ref().filter(|old| old.master == new.master).map(|it| &it.contents);
+        let old = self
+            .roster
+            .as_ref()
+            .filter(|old| new.masters().any(|master| old.descends_from(&master)));
+        // A replaced master key may have proposed it just before its replacement.
+        if old.is_some_and(|old| !new.continues_masters_of(old)) {
+            return Err(Code::Forged);
+        }
+        let old = old.map(|old| &old.contents);
         if old.is_some_and(|old| !new.contents.edition.follows(&old.edition)) {
             return Err(Code::Exists);
         }

@@ -268,7 +268,9 @@ impl AccessEvent {
     fn format(&self) -> u8 {
         match self {
             Self::RequestedBy { event, .. } => event.format(),
-            Self::RosterSet { roster, .. } if roster.names_groups() => format::FOURTH,
+            Self::RosterSet { roster, .. } if roster.names_groups() || roster.is_upgraded() => {
+                format::FOURTH
+            }
             Self::RosterSet { .. }
             | Self::KeysDropped(_)
             | Self::Bounded { .. }

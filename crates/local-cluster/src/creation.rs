@@ -76,7 +76,9 @@ impl Cluster {
             let options = self.client_options()?;
             let mut operator = MasterKeySource::default().load(&options.keyring).await?;
             operator.roster_file = self.keyring.with_file_name(ROSTER_FILE);
-            let client = SwarmMq::connect(operator.as_root(options)).await?;
+            let client = operator
+                .connect(options, async |options| Ok(SwarmMq::connect(options).await?))
+                .await?;
             operator.change(&client, &Rotation::All.into(), |_| Ok(())).await?;
             client.close().await;
             Ok(())
@@ -315,7 +317,10 @@ async fn check_keys(backup: Backup<'_>, stored: Option<&Roster>) -> Outcomes<()>
         operator.roster_file = backup.keys_from.join(ROSTER_FILE);
         remembered = operator.remembered()?;
     }
-    let own = stored.into_iter().chain(&remembered).filter(|it| it.master == *root.master());
+    let own = stored
+        .into_iter()
+        .chain(&remembered)
+        .filter(|it| it.first_master() == *root.first_master());
     let or = "or root's keyring of the time of the backup with --keep-principals";
     own.max_by_key(|it| it.version())
         .map_or(Ok(()), |it| check_root(root.private_key().public(), it, or))

@@ -4,7 +4,7 @@ use std::{
     fs::{self, OpenOptions},
     io::{ErrorKind, Write},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use swarmmq_seal::{ClientKeyring, ClusterKeys, KeyringError, LoadError, NodeKeyring, Trust};
@@ -27,6 +27,7 @@ pub const ROSTER_FILE: &str = "master.roster";
 pub fn generate(directory: &Path, trust: Trust) -> Outcomes<()> {
     let ClusterKeys { master, root, nodes } =
         ClusterKeys::generate(&mut random).map_err(unlucky)?;
+    let root = root.with_node_key(nodes.public_key());
     let master_files =
         vec![(KEY_FILE, master.to_text()), (ROSTER_FILE, nodes.roster().to_hex().into())];
     OperatorKeys { root, nodes, master_files }.write(directory, trust)
@@ -96,11 +97,16 @@ impl OperatorKeys {
                 "choose another --out; keyrings are never overwritten",
             ));
         }
-        files.iter().enumerate().try_for_each(|(done, (path, text))| {
-            let undo = |_: &Failure| files[..done].iter().for_each(|(path, _)| take_back(path));
-            write(path, text.as_bytes()).inspect_err(undo)
-        })
+        write_all(&files)
     }
+}
+
+/// Writes all of these new files, or none.
+pub fn write_all(files: &[(PathBuf, Zeroizing<String>)]) -> Outcomes<()> {
+    files.iter().enumerate().try_for_each(|(done, (path, text))| {
+        let undo = |_: &Failure| files[..done].iter().for_each(|(path, _)| take_back(path));
+        write(path, text.as_bytes()).inspect_err(undo)
+    })
 }
 
 /// Loads a keyring. An unreadable file is a usage error, a damaged one a local data error.
@@ -140,7 +146,7 @@ pub fn load_for_nodes(path: &Path) -> Outcomes<NodeKeyring> {
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), hint))
 }
 
-fn unlucky(error: KeyringError) -> Failure {
+pub(crate) fn unlucky(error: KeyringError) -> Failure {
     Failure::local(error.to_string(), "try again")
 }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use swarmmq_admin::roster::Roster;
+use swarmmq_client::{Options, SwarmMq};
 use swarmmq_protocol::{key_pair::PublicKey, principal::is_root, time::format_duration};
 use swarmmq_seal::{ClientKeyring, MasterKey};
 use swarmmq_text::{CONFIGURATION_BYTES_MAX, KEY_BYTES_MAX};
@@ -20,6 +21,7 @@ use crate::{
     failure::{Failure, Outcomes},
     keyrings::{self, KEY_FILE, ROSTER_FILE},
     notes::note,
+    random::random,
 };
 
 /// What is read of a key command's output.
@@ -46,8 +48,10 @@ pub struct Operator {
     pub(crate) key: MasterKey,
     /// Where the latest roster that was signed here is kept.
     pub roster_file: PathBuf,
-    /// The key of the operator's keyring, if that is root's.
-    pub(crate) root: Option<PublicKey>,
+    /// The file that the key was read from. `None`: a command has printed it.
+    pub key_file: Option<PathBuf>,
+    /// The operator's own keyring.
+    keyring: ClientKeyring,
 }
 
 impl MasterKeySource {
@@ -62,6 +66,7 @@ impl MasterKeySource {
         };
         let beside = || keyring.source().expect("it has a file").with_file_name(KEY_FILE);
         let file = file.unwrap_or_else(beside);
+        let key_file = command.is_none().then(|| file.clone());
         let key = match (LOADED.get(), command) {
             (Some(key), _) => key.clone(),
             (None, None) => read(&file)?,
@@ -69,12 +74,11 @@ impl MasterKeySource {
                 run(&command, self.timeout.unwrap_or(Duration::from_secs(60))).await?
             }
         };
-        if key.public() != *keyring.master() {
-            return Err(failure("this master key is that of another cluster than the keyring"));
-        }
-        let root = is_root(keyring.principal()).then(|| keyring.private_key().public());
-        let key = LOADED.get_or_init(|| key).clone();
-        Ok(Operator { key, roster_file: file.with_file_name(ROSTER_FILE), root })
+        let roster_file = file.with_file_name(ROSTER_FILE);
+        let operator = Operator { key, roster_file, key_file, keyring: keyring.clone() };
+        operator.check_key()?;
+        LOADED.get_or_init(|| operator.key.clone());
+        Ok(operator)
     }
 }
 
@@ -122,8 +126,85 @@ async fn run(command: &str, time_max: Duration) -> Outcomes<MasterKey> {
 }
 
 impl Operator {
+    /// Refuses a key that the roster file shows to be wrong. A keyring can name a master key that
+    /// has been replaced, so without that file only the cluster can tell.
+    fn check_key(&self) -> Outcomes<()> {
+        let Some(roster) = self.read_roster()? else { return Ok(()) };
+        let key = self.key.public();
+        if roster.contents.edition.has_replaced(&key) {
+            return Err(failure("this master key has been replaced"));
+        }
+        let is_in_roster =
+            roster.master == key && roster.first_master() == *self.keyring.first_master();
+        if key == *self.keyring.master() || is_in_roster {
+            return Ok(());
+        }
+        Err(failure(format!(
+            "this master key is that of another cluster than the keyring, or is newer than {}",
+            self.roster_file.display()
+        )))
+    }
+
+    /// The public key of the master key.
+    pub fn public_key(&self) -> PublicKey {
+        self.key.public()
+    }
+
+    /// The operator with a new master key, which its first change puts in force, and the text of a
+    /// file with that key.
+    pub fn successor(&self) -> Outcomes<(Self, Zeroizing<String>)> {
+        let key = self.key.successor(&mut random).map_err(keyrings::unlucky)?;
+        let text = key.to_text();
+        let (roster_file, keyring) = (self.roster_file.clone(), self.keyring.clone());
+        Ok((Self { key, roster_file, key_file: None, keyring }, text))
+    }
+
+    /// The key of the operator's keyring, if that is root's.
+    pub(crate) fn root_key(&self) -> Option<PublicKey> {
+        is_root(self.keyring.principal()).then(|| self.keyring.private_key().public())
+    }
+
+    /// A keyring with which `key` connects as root.
+    pub(crate) fn keyring_of(&self, key: &MasterKey) -> ClientKeyring {
+        self.keyring.for_principal(None, key.signing_key().clone())
+    }
+
+    /// Connects as root by the master key, for administration.
+    ///
+    /// A cluster that was restored from an old backup knows only a key that has been replaced
+    /// since. So those are tried next.
+    pub async fn connect(
+        &self,
+        mut options: Options,
+        connect: impl AsyncFn(Options) -> Outcomes<SwarmMq>,
+    ) -> Outcomes<SwarmMq> {
+        options.administration = true;
+        let with = |key: &MasterKey| {
+            let mut options = options.clone();
+            options.keyring = self.keyring_of(key);
+            options
+        };
+        let refusal = match connect(with(&self.key)).await {
+            Err(failure) if failure.code == "unauthenticated" => failure,
+            result => return result,
+        };
+        let replaced = self.remembered()?.map(|roster| self.key.replaced_keys(&roster));
+        for key in replaced.unwrap_or_default() {
+            match connect(with(&key)).await {
+                Err(failure) if failure.code == "unauthenticated" => {}
+                result => return result,
+            }
+        }
+        let hint = "use the latest master key of this cluster, and a keyring with its present admission key and node_public_key";
+        Err(Failure { hint: hint.to_owned(), ..refusal })
+    }
+
     /// The latest roster that was signed here and accepted, if any.
     pub fn remembered(&self) -> Outcomes<Option<Roster>> {
+        Ok(self.read_roster()?.filter(|roster| self.key.can_follow(roster)))
+    }
+
+    fn read_roster(&self) -> Outcomes<Option<Roster>> {
         let unusable = |why: String| {
             let hint = "delete that file, and compare `swarmmq access ls` with what you expect";
             Failure::local(
@@ -135,8 +216,7 @@ impl Operator {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text.map_err(|error| unusable(error.to_string()))?,
         };
-        let roster = Roster::from_hex(&text).ok_or_else(|| unusable("it is damaged".into()))?;
-        Ok(Some(roster).filter(|roster| roster.master == self.key.public()))
+        Roster::from_hex(&text).map(Some).ok_or_else(|| unusable("it is damaged".into()))
     }
 
     /// Keeps a roster that the cluster has accepted, so that no node can take it back unnoticed.

@@ -50,7 +50,7 @@ pub fn plan(point: &RestorePoint<'_>) -> RestorePlan {
         format: point.format(),
         shard_count: backup.shard_count(),
         open_join: false,
-        master: point.roster().map(|roster| roster.master),
+        master: point.roster().map(|roster| roster.first_master()),
         messages,
         bytes,
     }

@@ -7,22 +7,21 @@ use std::{
 
 use swarmmq_admin::{
     access::{AccessRequest, Pattern, QuotaChanges, Verb},
+    format::FOURTH,
     key_uses::KeyUses,
     roster::{
         Confirmations, FIRST_ROSTER_BYTES_MAX, Member, Members, ROSTER_BYTES_MAX, ROTATION_OWED,
         Roster, RosterState, authors, sign_metadata,
     },
 };
-use swarmmq_client::{
-    Address, AdminRequest, AdminResponse, Code, Error, Metadata, Options, SwarmMq,
-};
+use swarmmq_client::{Address, AdminRequest, AdminResponse, Code, Error, Metadata, SwarmMq};
 use swarmmq_protocol::{
     codec::Field,
     frame::WatchKeys,
     key_pair::PublicKey,
     principal::{PrincipalName, ROOT},
 };
-use swarmmq_seal::{RosterError, Rotation, Space};
+use swarmmq_seal::{RosterError, Rotation, Space, new_reader_prefixes};
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{
@@ -38,6 +37,9 @@ use crate::{
 /// Longest wait for all clients to confirm new keys.
 const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(5);
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
+/// Longest wait for a node to admit a new master key. The pause keeps the node from throttling.
+const HANDOVER_TIME_MAX: Duration = Duration::from_secs(15);
+const HANDOVER_PAUSE: Duration = Duration::from_millis(250);
 /// Times that a change begins anew because another operator was faster.
 const ATTEMPTS_MAX: usize = 32;
 /// Requests about addresses that are under way at once.
@@ -85,6 +87,15 @@ async fn key_uses(client: &SwarmMq) -> Outcomes<Option<KeyUses>> {
     }
 }
 
+/// A backup can be from before `upgrade finalize`, and the operator's roster from after it. Until
+/// that roster is in force, no keyring could run the command.
+async fn raise_format(client: &SwarmMq) -> Outcomes<()> {
+    let (name, value) = ("cluster.format".to_owned(), FOURTH.to_string());
+    client.admin(AdminRequest::SettingSet { name, value }).await?;
+    note(format!("the nodes now write data format {FOURTH}, which the latest roster needs"));
+    Ok(())
+}
+
 /// The space for the roster after `old`. A failure must not hold up a revocation.
 async fn space(client: &SwarmMq, old: &Roster) -> Space {
     let failure = match key_uses(client).await {
@@ -98,22 +109,20 @@ async fn space(client: &SwarmMq, old: &Roster) -> Space {
 }
 
 impl Operator {
-    /// `options` for a connection as root, by the master key. No change of the roster closes it.
-    pub fn as_root(&self, mut options: Options) -> Options {
-        options.keyring = options.keyring.for_principal(None, self.key.signing_key().clone());
-        options.administration = true;
-        options
-    }
-
     /// Gives the cluster the next roster, with the members that `edit` leaves.
     pub async fn change(
         &self,
         client: &SwarmMq,
         terms: &Terms,
-        edit: impl FnMut(&mut Members) -> Outcomes<()>,
+        mut edit: impl FnMut(&mut Members) -> Outcomes<()>,
     ) -> Outcomes<Change> {
-        let change = self.submit(client, terms, edit).await?;
-        if change.is_tight
+        let mut stored = None;
+        if terms.rotation == Rotation::None {
+            stored = self.prepare_for_new_readers(client, &mut edit).await?;
+        }
+        let change = self.submit(client, terms, stored.as_ref(), edit).await?;
+        let can_lack_grants = stored.is_some() || terms.rotation == Rotation::All;
+        if (change.is_tight || can_lack_grants && change.withholds_grants())
             && let Err(failure) = self.grant_latecomers(client, &change.new).await
         {
             note(format!(
@@ -124,34 +133,74 @@ impl Operator {
         Ok(change)
     }
 
+    /// Ends the key epochs that `edit` would give to a new reader, and finds out where their
+    /// messages are stored. `None`: there is no new reader, or it gets all keys that others have.
+    async fn prepare_for_new_readers(
+        &self,
+        client: &SwarmMq,
+        edit: &mut impl FnMut(&mut Members) -> Outcomes<()>,
+    ) -> Outcomes<Option<KeyUses>> {
+        let RosterState { roster, is_restored, .. } = state(client).await?;
+        let mut members = roster.contents.members.clone();
+        // The change itself reports what is wrong with it.
+        if !roster.has_scheme_2() || is_restored || edit(&mut members).is_err() {
+            return Ok(None);
+        }
+        let prefixes = new_reader_prefixes(&roster.contents.members, &members);
+        if prefixes.is_empty() {
+            return Ok(None);
+        }
+        self.key.check_members(&members)?;
+        let rotation =
+            self.submit(client, &Rotation::At(prefixes).into(), None, |_| Ok(())).await?;
+        let survey = async {
+            let all = rotation.confirmations(client).await?;
+            let is_confirmed = all.unconfirmed.is_empty() && all.silent.is_empty();
+            if is_confirmed { key_uses(client).await } else { Ok(None) }
+        };
+        let why = match survey.await {
+            Ok(Some(stored)) => return Ok(Some(stored)),
+            Ok(None) => "a producer or a node does not respond".to_owned(),
+            Err(failure) => failure.message,
+        };
+        note(format!(
+            "warning: with a backup, the new reader can also open earlier messages of its addresses: {why}"
+        ));
+        Ok(None)
+    }
+
     /// Brings back the grants of messages that were stored while `roster` was being made.
     async fn grant_latecomers(&self, client: &SwarmMq, roster: &Roster) -> Outcomes<()> {
         let Some(uses) = key_uses(client).await? else {
             return Err(Failure::new(6, "busy", "a shard does not respond", ""));
         };
         if uses.exceed(roster) {
-            self.submit(client, &Rotation::None.into(), |_| Ok(())).await?;
+            self.submit(client, &Rotation::None.into(), Some(&uses), |_| Ok(())).await?;
         }
         Ok(())
     }
 
+    /// * `stored`: where messages of each epoch are stored, if that is known.
     async fn submit(
         &self,
         client: &SwarmMq,
         terms: &Terms,
+        stored: Option<&KeyUses>,
         mut edit: impl FnMut(&mut Members) -> Outcomes<()>,
     ) -> Outcomes<Change> {
         for _ in 0..ATTEMPTS_MAX {
             // In this order: another command here may remember a roster at any time.
             let (remembered, state) = (self.remembered()?, state(client).await?);
             let is_restored = state.is_restored;
-            let change = self.plan(client, state, remembered, &terms.rotation, &mut edit).await?;
+            let change =
+                self.plan(client, state, remembered, &terms.rotation, stored, &mut edit).await?;
             self.sign_orphaned_metadata(client, &change).await;
-            let (roster, overlap) = (change.new.to_bytes(), terms.overlap);
-            let request =
-                AccessRequest::SetRoster { roster, overlap, quotas: terms.quotas.clone() };
-            match client.admin(AdminRequest::Access(request)).await {
+            match self.set_roster(client, &change, terms).await {
                 Err(Error::Failed { code: Code::Exists, .. }) => continue,
+                Err(Error::Failed { code: Code::Version, .. }) if is_restored => {
+                    raise_format(client).await?;
+                    continue;
+                }
                 accepted => accepted?,
             };
             self.remember(&change.new);
@@ -173,12 +222,43 @@ impl Operator {
         Err(Failure::new(6, "busy", message, "run the command again"))
     }
 
+    /// Puts the new roster in force. If that has another master key, the cluster closes the
+    /// connection, and the client opens one with that key.
+    async fn set_roster(
+        &self,
+        client: &SwarmMq,
+        change: &Change,
+        terms: &Terms,
+    ) -> Result<(), Error> {
+        let (roster, overlap) = (change.new.to_bytes(), terms.overlap);
+        let request = AccessRequest::SetRoster { roster, overlap, quotas: terms.quotas.clone() };
+        if change.old.master == change.new.master {
+            return client.admin(AdminRequest::Access(request)).await.map(drop);
+        }
+        client.use_keyring(self.keyring_of(&self.key)).await?;
+        match client.admin(AdminRequest::Access(request)).await {
+            Ok(_)
+            | Err(Error::Unknown { .. } | Error::Failed { code: Code::Unauthenticated, .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let deadline = Instant::now() + HANDOVER_TIME_MAX;
+        while Instant::now() < deadline {
+            if state(client).await.is_ok_and(|state| state.roster.master == change.new.master) {
+                return Ok(());
+            }
+            tokio::time::sleep(HANDOVER_PAUSE).await;
+        }
+        let message = "no node has confirmed the new master key".to_owned();
+        Err(Error::Unknown { code: Code::Deadline, message })
+    }
+
     async fn plan(
         &self,
         client: &SwarmMq,
         RosterState { roster: old, overlapping, is_restored }: RosterState,
         remembered: Option<Roster>,
         rotation: &Rotation,
+        stored: Option<&KeyUses>,
         edit: &mut impl FnMut(&mut Members) -> Outcomes<()>,
     ) -> Outcomes<Change> {
         // Principals that the old cluster got after its backup have its keys.
@@ -199,11 +279,12 @@ impl Operator {
         }
         edit(&mut members)?;
         let keeps_root = members[ROOT].key == earlier[0].contents.members[ROOT].key;
-        if let Some(root) = self.root.filter(|_| is_restored && keeps_root) {
+        if let Some(root) = self.root_key().filter(|_| is_restored && keeps_root) {
             let or = "or replace root's key: `swarmmq access rotate root --overlap 0 --out FILE`";
             check_root(root, earlier[0], or)?;
         }
-        match self.key.next_roster(&earlier, members.clone(), rotation, &mut random) {
+        match self.key.next_roster_knowing(stored, &earlier, members.clone(), rotation, &mut random)
+        {
             Err(RosterError::TooLarge(_)) => {}
             new => return Ok(Change { new: new?, old, is_tight: false }),
         }
@@ -258,10 +339,11 @@ impl Operator {
     /// clients would refuse it. A failure must not hold up a revocation.
     async fn sign_orphaned_metadata(&self, client: &SwarmMq, change: &Change) {
         let [old, new] = [&change.old, &change.new].map(|it| &it.contents.edition);
-        if old.authors.is_subset(&new.authors) {
+        let keeps_master = new.is_author(&change.new.master, &change.old.master, "*");
+        if keeps_master && old.authors.is_subset(&new.authors) {
             return;
         }
-        let (key, master) = (self.key.signing_key(), self.key.public());
+        let key = self.key.signing_key();
         let signed = async {
             let get = |client: SwarmMq, address| async move {
                 client.admin(AdminRequest::MetadataGet { address }).await
@@ -269,15 +351,16 @@ impl Operator {
             let mut prefixes = change.lost(Verb::Admin);
             // A scheduled roster has kept the authors of keys that are no members any more.
             let of_members = authors(&change.old.contents.members);
-            if old.authors.difference(&of_members).any(|author| *author != ROTATION_OWED) {
+            let has_others = old.authors.difference(&of_members).any(|it| *it != ROTATION_OWED);
+            if has_others || !keeps_master {
                 prefixes.push(Pattern::All);
             }
             for (address, response) in for_addresses(client, &prefixes, false, get).await? {
                 let Some(AdminResponse::Metadata(Metadata { version, content })) = response else {
                     return Err(unexpected());
                 };
-                let [before, after] =
-                    [old, new].map(|it| it.open_metadata(&master, address.as_str(), &content));
+                let before = old.open_metadata(&change.old.master, address.as_str(), &content);
+                let after = new.open_metadata(&change.new.master, address.as_str(), &content);
                 let (Some(content), None) = (before, after) else { continue };
                 let metadata =
                     Metadata { version, content: sign_metadata(key, address.as_str(), &content) };
@@ -323,6 +406,9 @@ impl From<RosterError> for Failure {
                 message,
                 "a node lies, or the servers are those of another cluster",
             ),
+            RosterError::FirstScheme => {
+                Self::new(1, "version", message, "`swarmmq access upgrade`")
+            }
             RosterError::Member(..) => Self::usage(message, "see `swarmmq access --help`"),
             RosterError::Limit(_) | RosterError::TooLarge(_) => Self::new(
                 6,
@@ -340,6 +426,13 @@ impl Change {
         let lasts = |id| self.new.contents.epochs.get(&id).is_some_and(|it| it.is_current);
         let ended = self.old.epochs().filter(|(id, epoch)| epoch.is_current && !lasts(*id));
         BTreeSet::from_iter(ended.map(|(_, epoch)| epoch.sender.as_str())).into_iter().collect()
+    }
+
+    /// Whether an ended epoch of the new roster lacks grants somewhere.
+    fn withholds_grants(&self) -> bool {
+        self.new.epochs().any(|(id, epoch)| {
+            epoch.prefixes.iter().any(|prefix| !self.new.has_grants(id, prefix.as_str()))
+        })
     }
 
     /// Says what a roster from before a restore has changed. The principals that it brings back may
@@ -411,7 +504,7 @@ impl Change {
                 let mut latest = own.clone();
                 if all.confirmed.values().any(|it| it.version > version) {
                     let roster = state(client).await?.roster;
-                    let is_next = roster.master == self.new.master && roster.is_authentic();
+                    let is_next = roster.continues_masters_of(&self.new) && roster.is_authentic();
                     latest = Some(roster.contents.edition)
                         .filter(|it| is_next && it.follows(own))
                         .unwrap_or(latest);

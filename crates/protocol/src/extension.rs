@@ -28,6 +28,10 @@ impl Features {
     /// Only a proof of the client's death ends its leases early: see
     /// [`Endpoint`](crate::handshake::Endpoint). A node announces it to a client that does.
     pub const PROOF_OF_DEATH: Self = Self(1);
+    /// The client reads the keys of key scheme 2. A cluster with that scheme admits no other.
+    pub const KEY_SCHEME_2: Self = Self(2);
+    /// The client wants the signatures of the nodes' identity keys in its `Welcome`.
+    pub const NODE_SIGNATURES: Self = Self(4);
 
     /// Whether these include all of `wanted`.
     pub fn has(self, wanted: Self) -> bool {

@@ -1,5 +1,6 @@
 //! Handshake between client and node: the client proves the private key of its principal, and the
-//! node the admission key. A node learns nothing with which it could become a client.
+//! node the admission key. If the keyring names the identity key of the nodes, which no client has,
+//! the node proves that too. A node learns nothing with which it could become a client.
 //!
 //! ```text
 //! client                                   node
@@ -46,6 +47,8 @@ pub struct Credential {
     pub key: PrivateKey,
     /// What the node has to prove.
     pub admission: MacKey,
+    /// The identity key that it has to prove in addition.
+    pub node: Option<PublicKey>,
 }
 
 /// Random bytes that the connections of one client, or of one of its tasks, have in common. At the
@@ -116,6 +119,11 @@ impl Purpose {
 
 const CLIENT_LABEL: &str = "swarmmq/auth/client/v1";
 const SERVER_LABEL: &[u8] = b"swarmmq/auth/server/v1";
+const NODE_LABEL: &str = "swarmmq/auth/node/v1";
+
+/// Why a cluster with key scheme 2 refuses a client.
+pub const NEEDS_KEY_SCHEME_2: &str =
+    "this cluster has key scheme 2, which clients of release 0.2.0 cannot use: upgrade the client";
 
 /// Reason in a refusal while the node may not know every principal yet.
 const LEARNING: &str = "the node does not know every principal yet";
@@ -154,6 +162,10 @@ pub enum HandshakeError {
     /// attacker.
     #[error("the node does not have the admission key of this keyring")]
     WrongServer,
+    /// The server lacks the identity key that the keyring names. Blame: an old keyring, or an
+    /// attacker.
+    #[error("the server does not have the identity key that this keyring names as node_public_key")]
+    NoNode,
     /// The principal authenticated but cannot connect now. Blame: depends on the code.
     #[error("{1}")]
     NotNow(Code, &'static str),
@@ -173,7 +185,9 @@ impl HandshakeError {
         match self {
             Self::Malformed(_) => Code::Malformed,
             Self::Version { .. } => Code::Version,
-            Self::WrongKey | Self::Disabled | Self::WrongServer => Code::Unauthenticated,
+            Self::WrongKey | Self::Disabled | Self::WrongServer | Self::NoNode => {
+                Code::Unauthenticated
+            }
             Self::NotNow(code, _) => *code,
             Self::Refused { code, .. } => Code::received(*code),
         }
@@ -234,7 +248,10 @@ impl ClientHandshake {
         endpoint: Option<Endpoint>,
         out: &mut BytesMut,
     ) -> Self {
-        let mut features = Features::THIS_BUILD;
+        let mut features = Features(Features::THIS_BUILD.0 | Features::KEY_SCHEME_2.0);
+        if credential.node.is_some() {
+            features.0 |= Features::NODE_SIGNATURES.0;
+        }
         if let Some(endpoint) = endpoint {
             nonce[Endpoint::IN_NONCE].copy_from_slice(&endpoint.0);
             features.0 |= Features::PROOF_OF_DEATH.0;
@@ -305,6 +322,12 @@ impl ClientHandshake {
         if !self.credential.admission.verify(&[SERVER_LABEL, &hellos], &welcome.proof) {
             return Err(HandshakeError::WrongServer);
         }
+        let is_signed_by = |key: PublicKey| {
+            welcome.signatures.iter().any(|signature| key.verify(NODE_LABEL, &[&hellos], signature))
+        };
+        if !self.credential.node.is_none_or(is_signed_by) {
+            return Err(HandshakeError::NoNode);
+        }
         let (cluster, node, features) = self.server.expect("set together with the hellos");
         Ok(Some(ClientReady { cluster, node, features, welcome }))
     }
@@ -318,6 +341,10 @@ pub struct Candidates {
     pub keys: Vec<PublicKey>,
     /// The admission keys of the node.
     pub admission: DualKey,
+    /// Its identity keys: at most two.
+    pub identities: Vec<PrivateKey>,
+    /// Whether the cluster has key scheme 2.
+    pub needs_key_scheme_2: bool,
     /// Whether the principal exists and is enabled, so that a valid proof is enough.
     pub is_known: bool,
     /// Whether the node may not know every principal yet. A client without a valid proof should
@@ -338,6 +365,8 @@ impl Candidates {
         Self {
             keys: vec![credential.key.public()],
             admission: credential.admission.clone().into(),
+            identities: Vec::new(),
+            needs_key_scheme_2: false,
             is_known: true,
             is_learning: false,
             not_now: None,
@@ -361,6 +390,7 @@ pub struct Proven {
 pub struct ServerHandshake {
     hello: ServerHello,
     message_bytes_max: u32,
+    features: Features,
     client: Option<(String, [u8; 32])>,
     binding: ChannelBinding,
     purpose: Purpose,
@@ -383,6 +413,7 @@ impl ServerHandshake {
                 nonce,
             },
             message_bytes_max: 0,
+            features: Features::default(),
             client: None,
             binding: ChannelBinding::default(),
             purpose: Purpose::All,
@@ -427,6 +458,11 @@ impl ServerHandshake {
     /// Largest sealed message that the client can receive, in bytes. 0 before the hello.
     pub fn message_bytes_max(&self) -> u32 {
         self.message_bytes_max
+    }
+
+    /// What the client has announced in its hello.
+    pub fn features(&self) -> Features {
+        self.features
     }
 
     /// Principal that the client claims to be. It is not verified before the proof. Empty before
@@ -479,6 +515,7 @@ impl ServerHandshake {
                 Purpose::from_u8(hello.auth).ok_or(HandshakeError::Malformed(header.kind))?;
             self.task = TaskId(*hello.nonce.first_chunk().expect("8 of 32 bytes"));
             self.endpoint = Endpoint::of_hello(&hello);
+            self.features = hello.features;
             self.hello.features.0 |= hello.features.0 & Features::PROOF_OF_DEATH.0;
             let hellos = sha256(&[&bytes, &body_bytes(&self.hello), &self.binding.0]);
             self.client = Some((hello.principal, hellos));
@@ -498,16 +535,23 @@ impl ServerHandshake {
         };
         let admission = known.admission.all().find(|it| it.fingerprint() == shown.admission);
         let admission = admission.ok_or(HandshakeError::WrongServer)?;
+        if known.needs_key_scheme_2 && !self.features.has(Features::KEY_SCHEME_2) {
+            // After any other code, a running client of that release would retry in silence.
+            return Err(HandshakeError::NotNow(Code::Unauthenticated, NEEDS_KEY_SCHEME_2));
+        }
         let held_back = known.only_key.filter(|(only, _)| *only != key);
         if let Some((code, why)) = held_back.map(|it| (Code::NotAllowed, it.1)).or(known.not_now) {
             return Err(HandshakeError::NotNow(code, why));
         }
+        let signers =
+            known.identities.iter().filter(|_| self.features.has(Features::NODE_SIGNATURES));
         let welcome = Welcome {
             proof: admission.sign(&[SERVER_LABEL, hellos]),
             publish_window_messages: PUBLISH_WINDOW_MESSAGES,
             publish_window_bytes: known.publish_window_bytes.min(PUBLISH_WINDOW_BYTES),
             server_time: time,
             availability: std::mem::take(&mut self.availability),
+            signatures: signers.map(|key| key.sign(NODE_LABEL, &[hellos])).collect(),
         };
         frame::encode(&welcome, 0, out);
         self.carried = shown.generations;
@@ -532,7 +576,7 @@ mod tests {
 
     fn credential(principal: &str, key: u8) -> Credential {
         let (key, admission) = (PrivateKey::new([key; 32]), MacKey::new([2; 32]));
-        Credential { principal: principal.to_owned(), key, admission }
+        Credential { principal: principal.to_owned(), key, admission, node: None }
     }
 
     /// A node that knows one principal with two keys.
@@ -591,6 +635,46 @@ mod tests {
         let sessions = [1, 2].map(|it| ChannelBinding([it; 32]));
         let (client, principal) = run_in(sessions, credential("app", 7), &knows([7, 8]));
         assert_eq!((client.unwrap_err().code(), principal), (Code::Unauthenticated, None));
+    }
+
+    #[test]
+    fn a_cluster_with_key_scheme_2_refuses_a_client_that_does_not_announce_it() {
+        let (mut up, mut down) = (BytesMut::new(), BytesMut::new());
+        let find = |name: &str| Candidates { needs_key_scheme_2: true, ..knows([7, 8])(name) };
+        let (mut client, mut server) =
+            (ClientHandshake::start(credential("app", 7), [1; 32], &mut up), server(2));
+        let (header, body) = frames(&mut up).remove(0);
+        let hello = ClientHello { features: Features(0), ..read(header, body).unwrap() };
+        client.hello = body_bytes(&hello);
+        server.frame(WallTime(0), header, client.hello.clone().freeze(), &find, &mut down).unwrap();
+        let (header, body) = frames(&mut down).remove(0);
+        client.frame(header, body, &mut up).unwrap();
+        let (header, body) = frames(&mut up).remove(0);
+
+        let refusal = server.frame(WallTime(0), header, body, &find, &mut down);
+
+        assert_eq!(refusal, Err(HandshakeError::NotNow(Code::Unauthenticated, NEEDS_KEY_SCHEME_2)));
+        assert!(run("app", 7, &find).1.is_some());
+    }
+
+    #[test]
+    fn the_admission_key_does_not_suffice_for_a_client_that_names_the_key_of_the_nodes() {
+        let verdict = |identities: &[u8]| {
+            let find = |name: &str| Candidates {
+                identities: identities.iter().map(|key| PrivateKey::new([*key; 32])).collect(),
+                ..knows([7, 8])(name)
+            };
+            let node = Some(PrivateKey::new([5; 32]).public());
+            let credential = Credential { node, ..credential("app", 7) };
+            run_in([ChannelBinding([9; 32]); 2], credential, &find).0.map(|ready| ready.is_some())
+        };
+
+        for accepted in [&[5][..], &[5, 6], &[6, 5]] {
+            assert_eq!(verdict(accepted), Ok(true));
+        }
+        for refused in [&[][..], &[6], &[7]] {
+            assert_eq!(verdict(refused), Err(HandshakeError::NoNode));
+        }
     }
 
     #[test]
@@ -735,6 +819,7 @@ mod tests {
             publish_window_bytes: 1,
             server_time: WallTime(0),
             availability: Availability::default(),
+            signatures: Vec::new(),
         };
         frame::encode(&welcome, 0, &mut down);
         let (header, body) = frames(&mut down).remove(0);

@@ -209,6 +209,45 @@ impl PrivateKey {
     }
 }
 
+/// A secret key of X25519 alone. It is overwritten when dropped.
+pub struct AgreementKey(Box<StaticSecret>);
+
+impl AgreementKey {
+    /// The key with these 32 unpredictable bytes.
+    pub fn new(bytes: &[u8; 32]) -> Self {
+        Self(Box::new(StaticSecret::from(*bytes)))
+    }
+
+    /// Its public key. Cost: 20 us.
+    pub fn public(&self) -> [u8; 32] {
+        Point::from(&*self.0).to_bytes()
+    }
+
+    /// The secret that it shares with the owner of the public key `other`. `None`: that is one of
+    /// the few points that give the same result for every secret. Cost: 50 us.
+    pub fn agree(&self, other: &[u8; 32]) -> Option<Zeroizing<[u8; 32]>> {
+        let shared = self.0.diffie_hellman(&Point::from(*other));
+        shared.was_contributory().then(|| Zeroizing::new(shared.to_bytes()))
+    }
+}
+
+impl fmt::Debug for AgreementKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AgreementKey(..)")
+    }
+}
+
+/// The key pair with which nodes prove themselves to clients, from their `identity_key`.
+pub fn node_identity(identity_key: &MacKey) -> PrivateKey {
+    PrivateKey::new(identity_key.sign(&[b"swarmmq/node/identity/v1"]))
+}
+
+/// The `identity_key` of a node keyring without that field, from the
+/// [secret that its nodes prove to each other](crate::mac::peer_secret).
+pub fn implied_identity_key(peer_secret: &MacKey) -> Zeroizing<[u8; 32]> {
+    Zeroizing::new(peer_secret.sign(&[b"swarmmq/node/implied-identity/v1"]))
+}
+
 impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PrivateKey(.., {:?})", self.inner.public)

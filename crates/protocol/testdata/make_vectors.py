@@ -38,7 +38,7 @@ def frame(kind, request, body, extensions=b""):
 
 def handshake():
     private, admission, client_nonce, server_nonce, binding = (bytes(range(start, start + 32)) for start in (0, 0x20, 0x40, 0x80, 0xC0))
-    client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 0, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
+    client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 2, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
     server_hello = pack(">HQI", 2, 0, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
     h = hashlib.sha256(client_hello + server_hello + binding).digest()
     signing = Ed25519PrivateKey.from_private_bytes(hmac.digest(private, b"swarmmq/sign/v1", "sha256"))

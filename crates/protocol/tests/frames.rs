@@ -90,6 +90,7 @@ fn examples() -> Vec<(u64, Frame)> {
             publish_window_bytes: 64 << 20,
             server_time: WallTime(1_700_000_000_000),
             availability: Availability::default(),
+            signatures: Vec::new(),
         }),
         Frame::Refused(Refused { code: 1, message: "the key does not match".into() }),
         Frame::Resolve(Resolve {

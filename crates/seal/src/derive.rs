@@ -90,6 +90,12 @@ pub(crate) fn key_at((prefix, key): (&Pattern, &Secret), address: &str) -> Optio
 
 const SEGMENT_SALT: &[u8] = b"swarmmq/segment/v1";
 
+/// The address key of replies: from the key at their service, and from the secret that the session
+/// of the responder shares with the reply key of the requester.
+pub(crate) fn reply_secret(at_service: &Secret, shared: &[u8; 32]) -> Secret {
+    expand(shared, at_service, &[b"swarmmq/reply/v1"])
+}
+
 /// Derives the bytes of a session key. Cost: about 0.5 us.
 pub(crate) fn session_secret(address_key: &Secret, address: &str, session: &Session) -> Secret {
     let address_len = u8::try_from(address.len()).expect("an address has at most 255 bytes");

@@ -3,8 +3,8 @@
 //! Producer, epoch, salt and sequences stay the same when the key changes. Messages therefore stay
 //! in their lanes and in order, and no producer is fenced.
 //!
-//! Invariant: the number of renewals only grows within a session, so a key that was replaced is
-//! never used again.
+//! Invariant: the number of renewals only grows within a schedule, so it never uses a replaced key
+//! again.
 
 use std::time::Duration;
 

@@ -7,6 +7,9 @@
 //! private_key_file = "till-7.key"       # instead: a file with those digits
 //! certificate = "till-7.crt"            # with certificate_key: shown to nodes in addition
 //! master_public_key = "128 hex digits"  # has signed all keys that the client accepts
+//! first_master_public_key = "..."       # that with which the cluster began, if it was replaced
+//! node_public_key = "128 hex digits"    # nodes must prove it; no client has its private key
+//! oldest_roster = 7                     # the client refuses the keys of earlier rosters
 //! admission_key = "64 hex digits"       # signs the admission MAC; nodes have it
 //! backup_key = "64 hex digits"          # only root: authenticates backups; nodes have it
 //! ca = """PEM"""                        # authorities that sign the nodes' certificates
@@ -41,7 +44,7 @@ pub const CA_BYTES_MAX: usize = 16 << 10;
 /// Longest path in a keyring, in bytes.
 const PATH_BYTES_MAX: usize = 1024;
 /// Buffer space for the text. With enough, writing never moves secrets to a larger buffer.
-const TEXT_BYTES: usize = 1024 + CA_BYTES_MAX + 3 * PATH_BYTES_MAX;
+const TEXT_BYTES: usize = 2048 + CA_BYTES_MAX + 3 * PATH_BYTES_MAX;
 const _: () = assert!(TEXT_BYTES <= FILE_BYTES_MAX);
 
 /// Identity and trust settings of a client. Cheap to clone. The secrets are overwritten when the
@@ -62,6 +65,10 @@ struct Fields {
     private_file: Option<PathBuf>,
     certificate: Option<ClientCertificate>,
     master: PublicKey,
+    first_master: PublicKey,
+    node: Option<PublicKey>,
+    /// 0: any.
+    oldest_roster: u64,
     admission: Secret,
     backup: Option<Secret>,
     trust: Trust,
@@ -141,6 +148,9 @@ impl ClientKeyring {
             private_file,
             certificate,
             master,
+            first_master: master,
+            node: None,
+            oldest_roster: 0,
             admission,
             backup,
             trust,
@@ -183,14 +193,22 @@ impl ClientKeyring {
             (None, None) => None,
             _ => return Err(KeyringError::Certificate),
         };
-        let field = "master_public_key";
-        let master = PublicKey::parse(&raw.master_public_key.ok_or(missing(field))?);
+        let public = |field: &'static str, text: Option<String>| {
+            let invalid = KeyringError::Field { field, why: FieldError::Invalid };
+            text.map(|text| PublicKey::parse(&text).ok_or(invalid)).transpose()
+        };
+        let master = public("master_public_key", raw.master_public_key)?;
+        let master = master.ok_or(missing("master_public_key"))?;
+        let first_master = public("first_master_public_key", raw.first_master_public_key)?;
         let fields = Fields {
             principal,
             private: PrivateKey::new(*private.bytes()),
             private_file: raw.private_key_file,
             certificate,
-            master: master.ok_or(KeyringError::Field { field, why: FieldError::Invalid })?,
+            master,
+            first_master: first_master.unwrap_or(master),
+            node: public("node_public_key", raw.node_public_key)?,
+            oldest_roster: raw.oldest_roster,
             admission: secret("admission_key", raw.admission_key)?
                 .ok_or(missing("admission_key"))?,
             backup: secret("backup_key", raw.backup_key)?,
@@ -242,6 +260,21 @@ impl ClientKeyring {
         text.and_then(|text| Self::parse(&text)).expect("a random key is not in use")
     }
 
+    /// Copy that accepts only the rosters from `version` on, of `master` and of its successors.
+    /// Release 0.2.0 cannot read it.
+    #[must_use]
+    pub fn with_oldest_roster(&self, master: PublicKey, version: u64) -> Self {
+        let fields = Fields { master, oldest_roster: version, ..Fields::clone(&self.fields) };
+        Self { fields: fields.into(), source: self.source.clone() }
+    }
+
+    /// Copy that accepts only servers with this identity key; `None`: any with the admission key.
+    #[must_use]
+    pub fn with_node_key(&self, node: Option<PublicKey>) -> Self {
+        let fields = Fields { node, ..Fields::clone(&self.fields) };
+        Self { fields: fields.into(), source: self.source.clone() }
+    }
+
     /// Copy with the keys that nodes share with clients. Only root takes the second.
     pub(crate) fn with_shared(
         &self,
@@ -262,15 +295,30 @@ impl ClientKeyring {
         &self.fields.private
     }
 
-    /// Public key of the cluster's master key.
+    /// Public key of the master key that it trusts. Another one may have replaced that since.
     pub fn master(&self) -> &PublicKey {
         &self.fields.master
+    }
+
+    /// Public key of the master key with which its cluster began. It tells clusters apart.
+    pub fn first_master(&self) -> &PublicKey {
+        &self.fields.first_master
+    }
+
+    /// The identity key that nodes must prove, if it names one.
+    pub fn node_key(&self) -> Option<PublicKey> {
+        self.fields.node
+    }
+
+    /// Version of the oldest roster whose keys it accepts. 0: it names none.
+    pub fn oldest_roster(&self) -> u64 {
+        self.fields.oldest_roster
     }
 
     /// What opens connections.
     pub fn credential(&self) -> Credential {
         let (principal, key) = (self.principal().to_owned(), self.private_key().clone());
-        Credential { principal, key, admission: self.admission_key() }
+        Credential { principal, key, admission: self.admission_key(), node: self.node_key() }
     }
 
     /// Certificate and key that the client shows, if any. The paths are resolved.
@@ -346,6 +394,13 @@ impl Fields {
         }
         self.paths().for_each(|(field, path)| push_text(&mut text, field, path.display()));
         push_text(&mut text, "master_public_key", self.master);
+        if self.first_master != self.master {
+            push_text(&mut text, "first_master_public_key", self.first_master);
+        }
+        self.node.iter().for_each(|key| push_text(&mut text, "node_public_key", key));
+        if self.oldest_roster > 0 {
+            text.push_str(&format!("oldest_roster = {}\n", self.oldest_roster));
+        }
         push_hex(&mut text, "admission_key", self.admission.bytes());
         self.backup.iter().for_each(|key| push_hex(&mut text, "backup_key", key.bytes()));
         match &self.trust {
@@ -406,6 +461,10 @@ struct Raw {
     certificate: Option<PathBuf>,
     certificate_key: Option<PathBuf>,
     master_public_key: Option<String>,
+    first_master_public_key: Option<String>,
+    node_public_key: Option<String>,
+    #[serde(default)]
+    oldest_roster: u64,
     admission_key: Option<HexKey>,
     backup_key: Option<HexKey>,
     ca: Option<String>,

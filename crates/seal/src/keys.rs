@@ -5,17 +5,18 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use bytes::Bytes;
 use swarmmq_admin::{
     access::Pattern,
+    key_scheme::{latest_master, requester},
     roster::{Edition, Extract, Granted, Roster, sign_metadata},
 };
 use swarmmq_protocol::{
     codec::Field,
-    id::{Address, KeyId},
-    key_pair::PublicKey,
+    id::{Address, KeyId, Salt},
+    key_pair::{AgreementKey, PublicKey},
     mac::MacKey,
 };
 
 use crate::{
-    derive::{Secret, SessionKey, expand, key_at},
+    derive::{Secret, SessionKey, expand, key_at, reply_secret},
     keyring::ClientKeyring,
     wrap::{BOX_LABEL, BoxedKeys, Statement, digest_of},
 };
@@ -34,6 +35,8 @@ pub struct Keys(Arc<Inner>, ClientKeyring);
 
 struct Inner {
     edition: Edition,
+    /// The master key that has signed them.
+    master: PublicKey,
     /// What opens messages, with the name of their sender.
     epochs: BTreeMap<KeyId, (Arc<str>, Prefixed)>,
     /// The current one of those for each sender.
@@ -41,6 +44,8 @@ struct Inner {
     /// What this principal seals with. No other could have made these grants.
     own: Option<(KeyId, Prefixed)>,
     routing: Prefixed,
+    /// What opens the replies to this principal.
+    replies: BTreeMap<KeyId, AgreementKey>,
 }
 
 /// Why a client refuses the keys that a node has sent. It keeps those that it has. Blame: the node.
@@ -57,19 +62,32 @@ pub enum KeysError {
         /// Version that the client has.
         known: u64,
     },
+    /// They are of a roster before the oldest one that the keyring accepts.
+    #[error("the node sent keys of roster {sent}, and the keyring has oldest_roster = {oldest}")]
+    TooOld {
+        /// Version of the refused roster.
+        sent: u64,
+        /// Version that the keyring names.
+        oldest: u64,
+    },
 }
 
 impl Keys {
     /// No keys yet.
     pub fn none(keyring: &ClientKeyring) -> Self {
-        let (edition, epochs, current, own, routing) = Default::default();
-        Self(Arc::new(Inner { edition, epochs, current, own, routing }), keyring.clone())
+        let (edition, epochs, current, own, routing, replies) = Default::default();
+        let master = *keyring.master();
+        let inner = Inner { edition, master, epochs, current, own, routing, replies };
+        Self(Arc::new(inner), keyring.clone())
     }
 
     /// The keys of `keyring` in `roster`. [`KeysError::Forged`] if it is no member.
+    ///
+    /// The roster may be of any age and of a replaced master key, as that of a backup is.
     pub fn of_roster(keyring: &ClientKeyring, roster: &Roster) -> Result<Self, KeysError> {
         let extract = roster.extract(&keyring.private_key().public());
-        Self::open(keyring, extract.ok_or(KeysError::Forged)?).ok_or(KeysError::Forged)
+        let extract = extract.ok_or(KeysError::Forged)?;
+        Self::open(keyring, keyring.first_master(), extract).ok_or(KeysError::Forged)
     }
 
     /// The keys that replace these: the `content` of a frame `Keys`.
@@ -77,8 +95,14 @@ impl Keys {
     /// Cost: 0.2 ms, and 1 us for each grant.
     pub fn next(&self, content: Bytes) -> Result<Self, KeysError> {
         let extract = Extract::from_bytes(content).map_err(|_| KeysError::Forged)?;
-        let next = Self::open(&self.1, extract).ok_or(KeysError::Forged)?;
+        // A client that has seen a master key replaced trusts it no more.
+        let named = self.1.master();
+        let trusted = if self.0.edition.has_replaced(named) { &self.0.master } else { named };
+        let next = Self::open(&self.1, trusted, extract).ok_or(KeysError::Forged)?;
         let (sent, known) = (next.version(), self.version());
+        if sent < self.1.oldest_roster() {
+            return Err(KeysError::TooOld { sent, oldest: self.1.oldest_roster() });
+        }
         match known == 0 || next.0.edition.follows(&self.0.edition) {
             true => Ok(next),
             false => Err(KeysError::Outdated { sent, known }),
@@ -87,14 +111,16 @@ impl Keys {
 
     fn open(
         keyring: &ClientKeyring,
+        trusted: &PublicKey,
         Extract { edition, key_box, epochs }: Extract,
     ) -> Option<Self> {
         let holder = keyring.private_key();
         let signed = [&digest_of(&edition)[..], &holder.public().to_bytes(), &key_box.sealed];
-        if !keyring.master().verify(BOX_LABEL, &signed, &key_box.signature) {
+        let master = latest_master(edition.handovers(), trusted)?;
+        if !master.verify(BOX_LABEL, &signed, &key_box.signature) {
             return None;
         }
-        let BoxedKeys { grantees, routing } = BoxedKeys::open(holder, &key_box.sealed)?;
+        let BoxedKeys { grantees, routing, replies } = BoxedKeys::open(holder, &key_box.sealed)?;
         let grantees = BTreeMap::from_iter(
             grantees.into_iter().map(|(number, of, key)| (number, (of, SessionKey::of(&key)))),
         );
@@ -121,7 +147,10 @@ impl Keys {
                 return None;
             }
         }
-        Some(Self(Arc::new(Inner { edition, epochs: all, current, own, routing }), keyring.clone()))
+        let replies =
+            replies.iter().map(|(id, key)| (*id, AgreementKey::new(key.bytes()))).collect();
+        let inner = Inner { edition, master, epochs: all, current, own, routing, replies };
+        Some(Self(Arc::new(inner), keyring.clone()))
     }
 
     /// The keyring that opens the next keys, and signs.
@@ -143,6 +172,11 @@ impl Keys {
     /// Version of their roster. 0: none has arrived.
     pub fn version(&self) -> u64 {
         self.0.edition.version
+    }
+
+    /// The key scheme of their roster: 1 or 2.
+    pub fn scheme(&self) -> u8 {
+        if self.0.edition.scheme.is_some() { 2 } else { 1 }
     }
 
     /// Version and id of their roster, as a client confirms them.
@@ -178,9 +212,21 @@ impl Keys {
     }
 
     /// The epoch and the key for new messages to `address`.
-    pub(crate) fn for_sealing(&self, address: &Address) -> Option<(KeyId, Secret)> {
+    ///
+    /// * `session`: the private key of the session's salt. Replies need it.
+    pub(crate) fn for_sealing(
+        &self,
+        address: &Address,
+        session: Option<&AgreementKey>,
+    ) -> Option<(KeyId, Secret)> {
         let (id, keys) = self.epoch_for(address)?;
-        Some((id, find(keys, address.keyed_as())?))
+        let key = find(keys, address.keyed_as())?;
+        let Some((reply, scheme)) = address.reply_parts().zip(self.0.edition.scheme.as_ref())
+        else {
+            return Some((id, key));
+        };
+        let shared = session?.agree(scheme.reply_keys.get(&requester(id, reply.requester))?)?;
+        Some((id, reply_secret(&key, &shared)))
     }
 
     /// The sender of an epoch.
@@ -188,9 +234,17 @@ impl Keys {
         self.0.epochs.get(&id).map(|(sender, _)| sender)
     }
 
-    /// The key of an epoch for `address`.
-    pub(crate) fn for_opening(&self, id: KeyId, address: &Address) -> Option<Secret> {
-        find(&self.0.epochs.get(&id)?.1, address.keyed_as())
+    /// The key of an epoch for what the session with `salt` has sent to `address`.
+    pub(crate) fn for_opening(&self, id: KeyId, address: &Address, salt: &Salt) -> Option<Secret> {
+        let key = find(&self.0.epochs.get(&id)?.1, address.keyed_as())?;
+        let scheme = self.0.edition.scheme.as_ref();
+        let has_reply_key = scheme.is_some_and(|scheme| id.version() >= scheme.since);
+        if address.reply_parts().is_none() || !has_reply_key {
+            return Some(key);
+        }
+        // No responder has a weak salt. Its forger must not make the message wait for a key.
+        let shared = self.0.replies.get(&id)?.agree(&salt.0).unwrap_or_default();
+        Some(reply_secret(&key, &shared))
     }
 
     /// The key with which all senders hash the keys of messages to `address`. It never changes,
@@ -198,7 +252,10 @@ impl Keys {
     pub fn routing_key(&self, address: &Address) -> Option<MacKey> {
         let key = match address.reply_parts() {
             None => find(&self.0.routing, address.as_str())?,
-            Some(_) => expand(b"swarmmq/routing/v1", &self.for_sealing(address)?.1, &[]),
+            Some(reply) => {
+                let at_service = find(self.epoch_for(address)?.1, reply.service)?;
+                expand(b"swarmmq/routing/v1", &at_service, &[])
+            }
         };
         Some(MacKey::new(*key.bytes()))
     }
@@ -210,12 +267,12 @@ impl Keys {
 
     /// The reverse. `None`: no present administrator of `address` has signed it.
     pub fn open_metadata(&self, address: &Address, signed: &Bytes) -> Option<Bytes> {
-        self.0.edition.open_metadata(self.1.master(), address.as_str(), signed)
+        self.0.edition.open_metadata(&self.0.master, address.as_str(), signed)
     }
 
     /// Whether the principal with `key` has the rule `admin` for `address`.
     pub fn is_administrator(&self, key: &PublicKey, address: &str) -> bool {
-        self.0.edition.is_author(self.1.master(), key, address)
+        self.0.edition.is_author(&self.0.master, key, address)
     }
 }
 

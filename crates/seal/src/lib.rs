@@ -20,13 +20,17 @@ mod keys;
 #[cfg(feature = "planted-bugs")]
 mod loot;
 mod master_key;
+mod master_secrets;
 mod node_keyring;
 #[cfg(test)]
 mod nonce_hunt;
 mod plaintext;
+mod readers;
 mod seal;
 #[cfg(test)]
 mod vectors;
+#[cfg(test)]
+mod vectors_of_scheme_2;
 mod wrap;
 
 pub use key_file::{FieldError, KeyringError, LoadError};
@@ -40,4 +44,5 @@ pub use master_key::KeyBug;
 pub use master_key::{ClusterKeys, MasterKey, RosterError, Rotation, Space};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};
 pub use plaintext::{ContentError, Opened, Origin, UserHeader};
+pub use readers::new_reader_prefixes;
 pub use seal::{Draft, OpenError, Opener, SealError, Sealer};

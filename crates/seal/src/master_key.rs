@@ -7,16 +7,17 @@ use std::{
 
 use swarmmq_admin::{
     access::{Pattern, Verb},
+    key_scheme::{HANDOVERS_MAX, Handover, Scheme, requester},
     key_uses::KeyUses,
     roster::{
         Contents, Edition, FIRST_ROSTER_BYTES_MAX, KeyBox, KeyEpoch, LINEAGE_MAX, Member, Members,
-        ROSTER_BYTES_MAX, ROTATION_OWED, Roster, authors,
+        ROSTER_BYTES_MAX, ROTATION_OWED, Roster, author, authors,
     },
 };
 use swarmmq_protocol::{
     codec::Field,
     id::{KeyId, ProducerId},
-    key_pair::{PrivateKey, PublicKey},
+    key_pair::{AgreementKey, PrivateKey, PublicKey},
     limits::{PRINCIPALS_MAX, RULES_MAX},
     mac::owned_by,
     principal::ROOT,
@@ -29,18 +30,24 @@ use crate::{
     key_file::{KeyringError, check, push_digits, secret_of_text, text_with_capacity},
     keyring::ClientKeyring,
     keys::Keys,
+    master_secrets::{MasterSecrets, wrap},
     node_keyring::NodeKeyring,
+    readers::{grantable, granted},
     wrap::{BOX_LABEL, BoxedKeys, Statement, digest_of, draw},
 };
 
 /// Bytes that stay free for revocations without new epochs. Each adds to the lineage.
 const REVOCATION_BYTES: usize = 4096;
+/// Bytes of the reply keys of one more epoch, in both key boxes of its sender.
+const REPLY_KEY_BYTES: usize = 2 * (10 + 32);
 
 /// The secret from which all keys of messages are derived, and which signs rosters.
 #[derive(Clone)]
 pub struct MasterKey {
     secret: Secret,
     signing: PrivateKey,
+    /// The key that this one is about to replace.
+    predecessor: Option<Box<MasterKey>>,
     bug: Option<KeyBug>,
 }
 
@@ -55,6 +62,12 @@ pub enum KeyBug {
     InheritEpochsByName,
     /// A rotation that had no space is never made up for.
     ForgetOwedRotation,
+    /// Every principal gets the reply keys of all.
+    ShareReplyKeys,
+    /// New epochs are derived from a replaced master key.
+    DeriveFromReplacedMaster,
+    /// A new reader gets all keys of ended epochs.
+    GrantThePast,
 }
 
 /// Which senders begin a new key epoch, beside those that a loss of rights concerns.
@@ -64,8 +77,12 @@ pub enum Rotation {
     None,
     /// This principal, and all whose messages it can open.
     Of(String),
+    /// Those who may publish at, above or below one of these prefixes.
+    At(Vec<Pattern>),
     /// All.
     All,
+    /// All, and the roster has key scheme 2 from now on.
+    Upgrade,
 }
 
 /// What a cluster has said about the space for its roster.
@@ -84,6 +101,8 @@ struct Attempt<'a> {
     rotation: Option<&'a Rotation>,
     /// Epochs that have ended before keep only the grants for these. `None`: they keep all.
     uses: Option<&'a KeyUses>,
+    /// What the cluster stores, for [`grantable`].
+    stored: Option<&'a KeyUses>,
     bytes_max: usize,
     /// Whether those who could sign metadata in the roster before still can.
     keeps_authors: bool,
@@ -95,6 +114,9 @@ pub enum RosterError {
     /// The roster to build on is not one of this master key.
     #[error("the master key has not signed this roster")]
     Forged,
+    /// Only key scheme 2 can replace the master key.
+    #[error("the cluster has the key scheme of release 0.2.0")]
+    FirstScheme,
     /// A principal or its rules are not possible.
     #[error("principal {0}: {1}")]
     Member(String, &'static str),
@@ -134,7 +156,7 @@ impl ClusterKeys {
         let (master, private) = (MasterKey::of(master), PrivateKey::new(*private.bytes()));
         let empty = Roster::signed(&master.signing, Contents::default());
         let members = [(ROOT.to_owned(), Member::root(private.public()))].into();
-        let roster = master.next_roster(&[&empty], members, &Rotation::None, random);
+        let roster = master.next_roster(&[&empty], members, &Rotation::Upgrade, random);
         let root = ClientKeyring::of_root(private, master.public(), &admission, &backup);
         let nodes = NodeKeyring::new([backup, admission, peer], roster.expect("root is valid"));
         Ok(Self { master, root, nodes })
@@ -159,7 +181,38 @@ impl ClusterKeys {
 impl MasterKey {
     fn of(secret: Secret) -> Self {
         let signing = PrivateKey::new(*expand(b"swarmmq/master/v1", &secret, &[]).bytes());
-        Self { secret, signing, bug: None }
+        Self { secret, signing, predecessor: None, bug: None }
+    }
+
+    /// A new master key. Its first roster follows one of this key, and replaces this key.
+    ///
+    /// Fails if `random` gives zeros or this key.
+    pub fn successor(&self, random: &mut dyn FnMut(&mut [u8])) -> Result<Self, KeyringError> {
+        let secret = Secret::filled(|out| random(out));
+        check(&secret, &mut vec![&self.secret])
+            .map_err(|why| KeyringError::Field { field: "master key", why })?;
+        let predecessor = Some(Box::new(Self::of(self.secret.clone())));
+        Ok(Self { predecessor, bug: self.bug, ..Self::of(secret) })
+    }
+
+    /// Whether it can make the roster that follows `roster`.
+    pub fn can_follow(&self, roster: &Roster) -> bool {
+        roster.master == self.public() || self.replaces(roster).is_some()
+    }
+
+    fn replaces(&self, roster: &Roster) -> Option<&Self> {
+        self.predecessor.as_deref().filter(|previous| previous.public() == roster.master)
+    }
+
+    /// The master keys that this one has replaced according to its `roster`, the latest first.
+    pub fn replaced_keys(&self, roster: &Roster) -> Vec<Self> {
+        let secrets = MasterSecrets::open(&self.secret, roster.contents.edition.handovers());
+        secrets.into_iter().flat_map(MasterSecrets::replaced).map(Self::of).collect()
+    }
+
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) fn secret(&self) -> &Secret {
+        &self.secret
     }
 
     /// Parses 64 hex digits, with any white space around them.
@@ -196,6 +249,11 @@ impl MasterKey {
         cfg!(feature = "planted-bugs") && self.bug == Some(bug)
     }
 
+    /// Fails unless a roster can have these `members`, given the space.
+    pub fn check_members(&self, members: &Members) -> Result<(), RosterError> {
+        check_members(members, &self.public())
+    }
+
     /// The roster with these `members` that follows the first of `earlier`. It keeps the epochs of
     /// all of those, so that their stored messages can be opened.
     ///
@@ -208,9 +266,27 @@ impl MasterKey {
         rotation: &Rotation,
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Roster, RosterError> {
+        self.next_roster_knowing(None, earlier, members, rotation, random)
+    }
+
+    /// As [`MasterKey::next_roster`], if it is known where messages are `stored`. In key scheme 2,
+    /// epochs that have ended before get grants there, and none elsewhere for a new reader.
+    pub fn next_roster_knowing(
+        &self,
+        stored: Option<&KeyUses>,
+        earlier: &[&Roster],
+        members: Members,
+        rotation: &Rotation,
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Roster, RosterError> {
         let bytes_max = FIRST_ROSTER_BYTES_MAX - REVOCATION_BYTES;
-        let attempt =
-            Attempt { rotation: Some(rotation), uses: None, bytes_max, keeps_authors: false };
+        let attempt = Attempt {
+            rotation: Some(rotation),
+            uses: None,
+            stored,
+            bytes_max,
+            keeps_authors: false,
+        };
         self.try_roster(earlier, members, attempt, random)
     }
 
@@ -227,21 +303,20 @@ impl MasterKey {
         rotation: &Rotation,
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Roster, RosterError> {
-        let mut granted = KeyUses::default();
-        earlier.iter().for_each(|roster| granted.merge(KeyUses::granted_by(roster)));
-        let uses = Some(space.uses.as_ref().unwrap_or(&granted));
-        let bytes_max = space.bytes_max.saturating_sub(REVOCATION_BYTES);
-        let mut attempts =
-            vec![Attempt { rotation: Some(rotation), uses, bytes_max, keeps_authors: false }];
-        if can_owe_rotation(&earlier[0].contents, &members, rotation) {
-            let bytes_max = space.bytes_max;
-            attempts.push(Attempt { rotation: None, uses, bytes_max, keeps_authors: false });
-            attempts.push(Attempt {
-                rotation: None,
-                uses: Some(&granted),
-                bytes_max,
-                keeps_authors: false,
-            });
+        let granted = granted(earlier);
+        let first = Attempt {
+            rotation: Some(rotation),
+            uses: Some(space.uses.as_ref().unwrap_or(&granted)),
+            stored: space.uses.as_ref(),
+            bytes_max: space.bytes_max.saturating_sub(REVOCATION_BYTES),
+            keeps_authors: false,
+        };
+        let mut attempts = vec![first];
+        let must_rotate = *rotation == Rotation::Upgrade || self.replaces(earlier[0]).is_some();
+        if !must_rotate && can_owe_rotation(&earlier[0].contents, &members, rotation) {
+            let owing = Attempt { rotation: None, bytes_max: space.bytes_max, ..first };
+            attempts.push(owing);
+            attempts.push(Attempt { uses: Some(&granted), stored: None, ..owing });
         }
         for attempt in attempts {
             match self.try_roster(earlier, members.clone(), attempt, random) {
@@ -269,6 +344,7 @@ impl MasterKey {
         let attempt = Attempt {
             rotation: Some(&Rotation::None),
             uses: Some(&KeyUses::granted_by(base)),
+            stored: None,
             bytes_max: ROSTER_BYTES_MAX - REVOCATION_BYTES,
             keeps_authors: true,
         };
@@ -284,12 +360,20 @@ impl MasterKey {
     ) -> Result<Roster, RosterError> {
         let base = &earlier[0].contents;
         let mut contents = self.next_contents(earlier, members, attempt.rotation, random)?;
-        if attempt.keeps_authors {
+        // Metadata can be signed anew only once the new master key counts.
+        let replaced = self.replaces(earlier[0]).map(Self::public);
+        contents.edition.authors.extend(replaced.map(|key| author(&key, "*")));
+        if attempt.keeps_authors || replaced.is_some() {
             let former = base.edition.authors.iter().filter(|author| **author != ROTATION_OWED);
             contents.edition.authors.extend(former);
         }
+        let secrets = self.secrets(&contents.edition)?;
+        add_reply_keys(&secrets, &mut contents);
         let mut roster = Roster::signed(&self.signing, contents);
-        let grantees = self.add_boxes(&mut roster, random)?;
+        let grantees = self.add_boxes(&secrets, &mut roster, random)?;
+        let withholds = roster.has_scheme_2() && !self.has(KeyBug::GrantThePast);
+        let grantable =
+            withholds.then(|| grantable(earlier, &roster.contents.members, attempt.stored));
         let mut bytes = roster.to_bytes().len();
         // What adds rights leaves space for new epochs of all senders.
         let needs_reserve = has_more_rules(&roster.contents.members, &base.members);
@@ -297,13 +381,19 @@ impl MasterKey {
         for (id, epoch) in &roster.contents.epochs {
             // Messages of an epoch that ends just now are still on their way.
             let was_current = base.epochs.get(id).is_some_and(|old| old.is_current);
-            let uses = attempt.uses.filter(|_| !epoch.is_current && !was_current);
-            let grants = self.plan_grants(&grantees, &roster.contents, *id, uses);
+            let has_ended = !epoch.is_current && !was_current;
+            let uses = attempt.uses.filter(|_| has_ended);
+            let widest = match &grantable {
+                Some(grantable) if has_ended => &grantable.within(*id, &epoch.prefixes),
+                _ => &epoch.prefixes,
+            };
+            let grants = self.plan_grants(&grantees, &roster.contents, *id, widest, uses);
             // The number of grants has one byte so far, and at most three.
             let grant_bytes = bytes_of(&grants) + 2;
             bytes += grant_bytes;
             if needs_reserve && epoch.is_current {
                 bytes += grant_bytes + 2 * id.to_bytes().len() + epoch.to_bytes().len() + 1;
+                bytes += if roster.has_scheme_2() { REPLY_KEY_BYTES } else { 0 };
             }
             if bytes > attempt.bytes_max {
                 return Err(RosterError::TooLarge(attempt.bytes_max));
@@ -311,9 +401,33 @@ impl MasterKey {
             planned.push((*id, grants));
         }
         for (id, grants) in planned {
-            self.add_grants(&mut roster, id, &grants);
+            add_grants(&secrets, &mut roster, id, &grants);
         }
         Ok(roster)
+    }
+
+    fn secrets(&self, edition: &Edition) -> Result<MasterSecrets, RosterError> {
+        let secrets = MasterSecrets::open(&self.secret, edition.handovers());
+        let mut secrets = secrets.ok_or(RosterError::Forged)?;
+        if self.has(KeyBug::DeriveFromReplacedMaster) {
+            secrets.keep_first();
+        }
+        Ok(secrets)
+    }
+
+    /// The scheme of the roster after `base`, without its reply keys.
+    fn next_scheme(&self, base: &Roster, is_upgrade: bool) -> Result<Option<Scheme>, RosterError> {
+        let since = base.version() + 1;
+        let scheme = base.contents.edition.scheme.clone();
+        let scheme = scheme.or_else(|| is_upgrade.then(|| Scheme { since, ..Scheme::default() }));
+        let Some(previous) = self.replaces(base) else { return Ok(scheme) };
+        let mut scheme = scheme.ok_or(RosterError::FirstScheme)?;
+        if scheme.handovers.len() == HANDOVERS_MAX {
+            return Err(RosterError::Limit(format!("{HANDOVERS_MAX} new master keys")));
+        }
+        let sealed = wrap(&previous.secret, &self.secret);
+        scheme.handovers.push(Handover::signed(&previous.signing, self.public(), since, sealed));
+        Ok(Some(scheme))
     }
 
     /// * `rotation`: as in [`Attempt`].
@@ -324,14 +438,16 @@ impl MasterKey {
         rotation: Option<&Rotation>,
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Contents, RosterError> {
-        if earlier.iter().any(|it| it.master != self.public() || !it.is_authentic()) {
+        let is_own =
+            |roster: &&Roster| earlier[0].continues_masters_of(roster) && roster.is_authentic();
+        if !self.can_follow(earlier[0]) || !earlier.iter().all(is_own) {
             return Err(RosterError::Forged);
         }
         let (base, version) = (&earlier[0].contents, earlier[0].version() + 1);
         if version > KeyId::VERSION_MAX {
             return Err(RosterError::Limit(format!("{} changes", KeyId::VERSION_MAX)));
         }
-        check_members(&members, &self.public())?;
+        self.check_members(&members)?;
         for (name, member) in &mut members {
             member.since = base.members.get(name).map_or(version, |old| old.since);
         }
@@ -340,9 +456,11 @@ impl MasterKey {
             epochs.entry(id).or_insert(KeyEpoch { is_current: false, ..epoch.clone() });
         }
         let is_owed = base.edition.owes_rotation() && !self.has(KeyBug::ForgetOwedRotation);
+        let scheme = self.next_scheme(earlier[0], rotation == Some(&Rotation::Upgrade))?;
         let kept = match rotation {
             None => current_epochs(base),
-            Some(_) if is_owed => BTreeMap::new(),
+            Some(Rotation::All | Rotation::Upgrade) => BTreeMap::new(),
+            Some(_) if is_owed || self.replaces(earlier[0]).is_some() => BTreeMap::new(),
             Some(rotation) => self.lasting_epochs(base, &members, rotation),
         };
         for (sender, member) in &members {
@@ -362,7 +480,7 @@ impl MasterKey {
         let lineage = lineage.take(LINEAGE_MAX).collect();
         let mut authors = authors(&members);
         authors.extend(rotation.is_none().then_some(ROTATION_OWED));
-        Ok(Contents { edition: Edition { version, lineage, authors }, members, epochs })
+        Ok(Contents { edition: Edition { scheme, version, lineage, authors }, members, epochs })
     }
 
     /// The current epochs of `old` of which no principal loses a key, by sender.
@@ -388,13 +506,15 @@ impl MasterKey {
             };
             Vec::from_iter(old.rules.prefixes(verb).into_iter().filter(|it| !keeps(it)))
         };
-        let exposed =
+        let mut exposed =
             BTreeSet::from_iter(old.members.keys().flat_map(|it| lost(it, Verb::Consume)));
+        if let Rotation::At(prefixes) = rotation {
+            exposed.extend(prefixes.iter().cloned());
+        }
         let lasts = |epoch: &KeyEpoch| {
             let is_exposed =
                 |own: &Pattern| exposed.iter().any(|it| it.intersection(own).is_some());
             epoch.is_current
-                && *rotation != Rotation::All
                 && lost(&epoch.sender, Verb::Publish).is_empty()
                 && !epoch.prefixes.iter().any(is_exposed)
         };
@@ -405,12 +525,13 @@ impl MasterKey {
     /// Adds the key boxes, and returns the grantees whose keys they hold.
     fn add_boxes(
         &self,
+        secrets: &MasterSecrets,
         roster: &mut Roster,
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Grantees, RosterError> {
         let digest = digest_of(&roster.contents.edition);
         let mut grantees = Grantees::default();
-        let routing = expand(b"swarmmq/routing/v1", &self.secret, &[]);
+        let routing = secrets.routing_key();
         for (name, member) in &roster.contents.members {
             let mut boxed = BoxedKeys::default();
             let own = grantees.sender(name, random);
@@ -424,6 +545,7 @@ impl MasterKey {
             for prefix in std::collections::BTreeSet::from_iter(named.into_iter().flatten()) {
                 boxed.routing.push((prefix.clone(), below(&routing, &prefix)));
             }
+            boxed.replies = self.reply_keys(secrets, &roster.contents, name);
             for holder in member.keys() {
                 let weak = || RosterError::Member(name.clone(), "its public key is not valid");
                 let sealed = boxed.seal(&holder, random).ok_or_else(weak)?;
@@ -436,37 +558,64 @@ impl MasterKey {
         Ok(grantees)
     }
 
-    /// The grants of epoch `id`: only those for its `uses`, if that takes fewer bytes.
+    /// The private reply keys of the member `name`.
+    fn reply_keys(
+        &self,
+        secrets: &MasterSecrets,
+        contents: &Contents,
+        name: &str,
+    ) -> Vec<(KeyId, Secret)> {
+        let Some(scheme) = &contents.edition.scheme else { return Vec::new() };
+        let since = scheme.since.max(contents.members[name].since);
+        let recent = contents.epochs.range(KeyId::new(since, 0)..);
+        let own =
+            recent.filter(|(_, epoch)| epoch.sender == name || self.has(KeyBug::ShareReplyKeys));
+        own.map(|(id, epoch)| (*id, secrets.reply_key(*id, &epoch.sender))).collect()
+    }
+
+    /// The grants of epoch `id` at the `widest` prefixes, or only those for its `uses` if that
+    /// takes fewer bytes.
     fn plan_grants<'a>(
         &self,
         grantees: &'a Grantees,
         contents: &Contents,
         id: KeyId,
+        widest: &[Pattern],
         uses: Option<&KeyUses>,
     ) -> Vec<Planned<'a>> {
         let KeyEpoch { sender, prefixes, .. } = &contents.epochs[&id];
         let is_own =
             |member: &Member| id.version() >= member.since || self.has(KeyBug::InheritEpochsByName);
         let sender = contents.members.get(sender).is_some_and(is_own).then_some(sender.as_str());
-        let Some(uses) = uses else { return grantees.plan(sender, prefixes) };
+        let Some(uses) = uses else { return grantees.plan(sender, widest) };
         let needed = grantees.plan(sender, &uses.within(id, prefixes));
         if needed.is_empty() {
             return needed;
         }
-        std::cmp::min_by_key(grantees.plan(sender, prefixes), needed, |grants| bytes_of(grants))
+        std::cmp::min_by_key(grantees.plan(sender, widest), needed, |grants| bytes_of(grants))
     }
+}
 
-    fn add_grants(&self, roster: &mut Roster, id: KeyId, planned: &[Planned<'_>]) {
-        let KeyEpoch { sender, is_current, .. } = &roster.contents.epochs[&id];
-        let info = [&id.0.to_be_bytes()[..], sender.as_bytes()];
-        let secret = expand(b"swarmmq/epoch/v1", &self.secret, &info);
-        let statement = Statement { id, sender, is_current: *is_current };
-        let seal = |Planned { grantee, prefix }: &Planned<'_>| {
-            statement.seal((grantee.number, &grantee.cipher), (prefix, &below(&secret, prefix)))
-        };
-        let grants = planned.iter().map(seal).collect();
-        roster.grants.insert(id, grants);
+/// Puts the public reply keys of the current epochs into the edition.
+fn add_reply_keys(secrets: &MasterSecrets, contents: &mut Contents) {
+    let Some(scheme) = &mut contents.edition.scheme else { return };
+    let known = std::mem::take(&mut scheme.reply_keys);
+    for (id, epoch) in contents.epochs.iter().filter(|(_, epoch)| epoch.is_current) {
+        let name = requester(*id, &epoch.sender);
+        let derive = || AgreementKey::new(secrets.reply_key(*id, &epoch.sender).bytes()).public();
+        scheme.reply_keys.insert(name, known.get(&name).copied().unwrap_or_else(derive));
     }
+}
+
+fn add_grants(secrets: &MasterSecrets, roster: &mut Roster, id: KeyId, planned: &[Planned<'_>]) {
+    let KeyEpoch { sender, is_current, .. } = &roster.contents.epochs[&id];
+    let secret = secrets.epoch_key(id, sender);
+    let statement = Statement { id, sender, is_current: *is_current };
+    let seal = |Planned { grantee, prefix }: &Planned<'_>| {
+        statement.seal((grantee.number, &grantee.cipher), (prefix, &below(&secret, prefix)))
+    };
+    let grants = planned.iter().map(seal).collect();
+    roster.grants.insert(id, grants);
 }
 
 /// The current epochs by sender.

@@ -3,7 +3,7 @@
 use swarmmq_admin::access::Rules;
 use swarmmq_protocol::{
     envelope::Batch,
-    id::{Address, LaneId, ProducerEpoch, Salt, Sequence},
+    id::{Address, LaneId, ProducerEpoch, Sequence},
     principal::PrincipalName,
     time::WallTime,
 };
@@ -75,8 +75,13 @@ impl Cluster {
 }
 
 fn seal(keys: &Keys, address: &str) -> Result<Batch, SealError> {
-    Sealer::new(keys, ProducerId(1), ProducerEpoch(1), Salt(draw(&mut fill))).seal_single(&Draft {
-        address: &Address::parse_any(address).unwrap(),
+    Sealer::drawn(keys, ProducerId(1), ProducerEpoch(1), &draw(&mut fill))
+        .seal_single(&draft(&Address::parse_any(address).unwrap()))
+}
+
+fn draft(address: &Address) -> Draft<'_> {
+    Draft {
+        address,
         lane: LaneId(0),
         sequence: Sequence(1),
         key: None,
@@ -88,7 +93,7 @@ fn seal(keys: &Keys, address: &str) -> Result<Batch, SealError> {
         compress: false,
         dedup_key: None,
         options: Default::default(),
-    })
+    }
 }
 
 fn sender(keys: &Keys, sealed: &Batch) -> Option<String> {
@@ -128,13 +133,81 @@ fn only_a_loss_of_rights_rotates_and_only_the_senders_that_it_concerns() {
 }
 
 #[test]
-fn a_reply_is_opened_by_its_requester_and_by_no_other_sender() {
+fn a_reply_is_opened_by_its_requester_and_by_no_other_sender_or_reader() {
     let members = [("ann", "publish:sum"), ("bob", "publish:sum"), ("adder", "consume:sum")];
     let cluster = Cluster::with(&members);
     let [ann, bob, adder] = members.map(|(name, _)| cluster.keys(name));
     let reply = seal(&adder, "_reply.ann.1.sum").unwrap();
-    assert_eq!([sender(&ann, &reply), sender(&bob, &reply)], [Some(String::new()), None]);
+    assert_eq!(sender(&ann, &reply), Some(String::new()));
+    assert_eq!([sender(&bob, &reply), sender(&adder, &reply)], [None, None]);
     assert_eq!(seal(&bob, "_reply.ann.1.sum"), Err(SealError::NoKey));
+}
+
+#[test]
+fn an_upgrade_gives_replies_their_own_key_and_keeps_earlier_ones_readable() {
+    let mut cluster = Cluster::with(&[("ann", "publish:sum"), ("adder", "consume:sum")]);
+    let master = &cluster.keys.master;
+    let empty = Roster::signed(master.signing_key(), Contents::default());
+    let members = cluster.roster.contents.members.clone();
+    cluster.roster = master.next_roster(&[&empty], members, &Rotation::None, &mut fill).unwrap();
+    let members = cluster.roster.contents.members.clone();
+    let successor = master.successor(&mut fill).unwrap();
+    let replaced = successor.next_roster(&[&cluster.roster], members, &Rotation::All, &mut fill);
+    let running = cluster.keys("adder");
+    let before = seal(&running, "_reply.ann.1.sum").unwrap();
+
+    cluster.roster = cluster.next(Rotation::Upgrade, |_| ()).unwrap();
+    let adder = running.next(Cluster::content(&cluster.roster, "adder")).unwrap();
+    let after = seal(&adder, "_reply.ann.1.sum").unwrap();
+
+    assert_eq!(replaced, Err(RosterError::FirstScheme));
+    assert_eq!([running.scheme(), adder.scheme()], [1, 2]);
+    assert!([&before, &after].iter().all(|reply| sender(&cluster.keys("ann"), reply).is_some()));
+    assert!(sender(&adder, &before).is_some() && sender(&adder, &after).is_none());
+}
+
+#[test]
+fn a_new_master_key_keeps_stored_messages_and_hashes_and_ends_the_trust_in_the_old_one() {
+    let mut cluster = Cluster::with(&[("a", "use:a")]);
+    let address = Address::parse("a").unwrap();
+    let hash = |keys: &Keys| keys.routing_key(&address).unwrap().fingerprint();
+    let (first, stolen) = (cluster.keys("a"), cluster.keys.master.clone());
+    let mut of_thief = cluster.roster.clone();
+    let mut stored = vec![seal(&first, "a").unwrap()];
+
+    for _ in 0..2 {
+        cluster.keys.master = cluster.keys.master.successor(&mut fill).unwrap();
+        assert_eq!(cluster.change(|_| ()), ["a", "root"]);
+        stored.push(seal(&cluster.keys("a"), "a").unwrap());
+    }
+    cluster.keys.master = MasterKey::parse(&cluster.keys.master.to_text()).unwrap();
+    cluster.change(|_| ());
+
+    let latest = first.next(Cluster::content(&cluster.roster, "a")).unwrap();
+    assert!(stored.iter().all(|batch| sender(&latest, batch).is_some()));
+    assert_eq!(hash(&latest), hash(&first));
+    // So many versions that the lineage no longer tells the branches apart.
+    of_thief.contents.edition.version += 1000;
+    of_thief = Roster::signed(stolen.signing_key(), of_thief.contents);
+    let members = of_thief.contents.members.clone();
+    of_thief = stolen.next_roster(&[&of_thief], members, &Rotation::All, &mut fill).unwrap();
+    let handed_out = first.keyring().with_oldest_roster(cluster.roster.master, 1);
+    for keys in [latest, Keys::none(&handed_out)] {
+        assert_eq!(keys.next(Cluster::content(&of_thief, "a")).err(), Some(KeysError::Forged));
+    }
+    assert!(first.next(Cluster::content(&of_thief, "a")).is_ok(), "it has not seen the change");
+}
+
+#[test]
+fn a_starting_client_refuses_rosters_before_the_oldest_of_its_keyring() {
+    let mut cluster = Cluster::with(&[("a", "use:a")]);
+    let second = Cluster::content(&cluster.roster, "a");
+    cluster.rotate();
+    let keyring = cluster.keys("a").keyring().with_oldest_roster(cluster.roster.master, 3);
+    let none = Keys::none(&ClientKeyring::parse(&keyring.to_text()).unwrap());
+
+    assert_eq!(none.next(second).err(), Some(KeysError::TooOld { sent: 2, oldest: 3 }));
+    assert!(none.next(Cluster::content(&cluster.roster, "a")).is_ok());
 }
 
 #[test]
@@ -183,7 +256,7 @@ fn a_revocation_among_all_principals_at_shared_addresses_takes_few_bytes() {
     let mut cluster = Cluster::with(&Vec::from_iter(names.iter().map(|it| (&**it, "use:shared"))));
     assert_eq!(cluster.change(|all| _ = all.remove("p0")).len(), PRINCIPALS_MAX);
     let bytes = (cluster.roster.to_bytes().len(), Cluster::content(&cluster.roster, "p1").len());
-    assert!(bytes.0 < 256 << 10 && bytes.1 < 48 << 10, "{bytes:?}");
+    assert!(bytes.0 < 256 << 10 && bytes.1 < 60 << 10, "{bytes:?}");
 }
 
 impl Cluster {
@@ -244,7 +317,14 @@ fn revocations_in_a_row_keep_only_the_old_grants_that_stored_messages_need() {
     let first = stored[0].head().key_id;
     assert!(!cluster.roster.has_grants(first, "s1.q4"));
     cluster.change(|_| ());
-    assert!(cluster.roster.has_grants(first, "s1.q4"), "with space the grants return");
+    assert!(!cluster.roster.has_grants(first, "s1.q4"), "a later reader must not get them");
+    let mut latecomer = KeyUses::default();
+    latecomer.add(first, Pattern::parse("s1.q4").unwrap());
+    let (master, members) = (&cluster.keys.master, cluster.roster.contents.members.clone());
+    let earlier = [&cluster.roster];
+    let next =
+        master.next_roster_knowing(Some(&latecomer), &earlier, members, &Rotation::None, &mut fill);
+    assert!(next.unwrap().has_grants(first, "s1.q4"), "they return for a stored message");
 }
 
 #[test]
@@ -296,4 +376,22 @@ fn a_master_key_survives_a_round_trip_and_is_never_printed() {
     for text in ["", "a0", &"0".repeat(64), &"g".repeat(64)] {
         assert!(MasterKey::parse(text).is_err(), "{text}");
     }
+}
+
+#[test]
+fn copies_of_a_session_that_have_redrawn_their_key_share_no_key_stream() {
+    let keys = Cluster::with(&[("a", "use:a")]).keys("a");
+    let address = Address::parse("a").unwrap();
+    let second_message = |random: Option<u32>| {
+        let mut sealer = Sealer::drawn(&keys, ProducerId(1), ProducerEpoch(1), &[7; 32]);
+        sealer.seal_single(&draft(&address)).unwrap();
+        random.into_iter().for_each(|random| sealer.redraw(random));
+        let batch =
+            sealer.seal_single(&Draft { sequence: Sequence(2), ..draft(&address) }).unwrap();
+        assert!(sender(&keys, &batch).is_some());
+        *batch.bytes().last_chunk::<6>().unwrap()
+    };
+
+    assert_eq!(second_message(None), second_message(None));
+    assert_ne!(second_message(Some(100)), second_message(Some(200)));
 }

@@ -6,10 +6,12 @@
 //! admission_key = "64 hex digits"       # verifies the admission MAC of messages
 //! peer_secret = "64 hex digits"         # authenticates nodes to each other
 //! peer_secret_also = "64 hex digits"    # also accepted during a change
+//! identity_key = "64 hex digits"        # proves to clients that this is a node
 //! roster = "hex digits"                 # the first one; no secret
 //! ```
-//! The other two keys can have a second accepted one too: `backup_key_also` and
-//! `admission_key_also`.
+//! The other keys can have a second accepted one too, such as `backup_key_also`. A file of release
+//! 0.2.0 has no `identity_key`. Its peer secret implies one, which is written down before that
+//! secret changes.
 //!
 //! A key is replaced in three steps. Every node must have the new file before the next step:
 //!
@@ -24,7 +26,10 @@ use std::fmt;
 
 use serde::Deserialize;
 use swarmmq_admin::roster::Roster;
-use swarmmq_protocol::mac::{MacKey, peer_secret};
+use swarmmq_protocol::{
+    key_pair::{PublicKey, implied_identity_key, node_identity},
+    mac::{MacKey, peer_secret},
+};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -45,11 +50,14 @@ pub enum NodeKey {
     AdmissionKey,
     /// Secret that nodes prove to each other.
     PeerSecret,
+    /// Secret that nodes prove to clients.
+    IdentityKey,
 }
 
 impl NodeKey {
     /// All keys.
-    pub const ALL: [Self; 3] = [Self::BackupKey, Self::AdmissionKey, Self::PeerSecret];
+    pub const ALL: [Self; 4] =
+        [Self::BackupKey, Self::AdmissionKey, Self::PeerSecret, Self::IdentityKey];
 
     /// Name of the field in the file. The field of the second accepted key has the suffix `_also`.
     pub fn field(self) -> &'static str {
@@ -61,6 +69,7 @@ impl NodeKey {
             Self::BackupKey => ["backup_key", "backup_key_also"],
             Self::AdmissionKey => ["admission_key", "admission_key_also"],
             Self::PeerSecret => ["peer_secret", "peer_secret_also"],
+            Self::IdentityKey => ["identity_key", "identity_key_also"],
         }
     }
 }
@@ -92,7 +101,7 @@ struct Dual {
 #[derive(Clone)]
 pub struct NodeKeyring {
     /// Keys in the order of [`NodeKey::ALL`].
-    keys: [Option<Dual>; 3],
+    keys: [Option<Dual>; 4],
     roster: Roster,
 }
 
@@ -112,13 +121,35 @@ struct Raw {
     admission_key_also: Option<HexKey>,
     peer_secret: Option<HexKey>,
     peer_secret_also: Option<HexKey>,
+    identity_key: Option<HexKey>,
+    identity_key_also: Option<HexKey>,
     roster: Option<String>,
 }
 
 impl NodeKeyring {
-    /// * `keys`: in the order of [`NodeKey::ALL`].
+    /// * `keys`: the first three of [`NodeKey::ALL`].
     pub(crate) fn new(keys: [Secret; 3], roster: Roster) -> Self {
-        Self { keys: keys.map(|current| Some(Dual { current, also: None })), roster }
+        let [backup, admission, peer] = keys.map(|current| Some(Dual { current, also: None }));
+        Self { keys: [backup, admission, peer, None], roster }.with_identity_written()
+    }
+
+    /// Copy whose identity key no longer depends on the peer secret.
+    fn with_identity_written(&self) -> Self {
+        let Some(peer) = self.dual(NodeKey::PeerSecret) else { return self.clone() };
+        if self.dual(NodeKey::IdentityKey).is_some() {
+            return self.clone();
+        }
+        let implied = implied_identity_key(&peer_secret(&MacKey::new(*peer.current.bytes())));
+        let current = Secret::filled(|out| out.copy_from_slice(&*implied));
+        self.with(NodeKey::IdentityKey, Dual { current, also: None })
+    }
+
+    /// The public key that the nodes prove to clients. `None`: the file has neither an identity key
+    /// nor a peer secret.
+    pub fn public_key(&self) -> Option<PublicKey> {
+        let written = self.with_identity_written();
+        let identity_key = MacKey::new(*written.dual(NodeKey::IdentityKey)?.current.bytes());
+        Some(node_identity(&identity_key).public())
     }
 
     /// The first roster, with which a cluster begins.
@@ -132,7 +163,9 @@ impl NodeKeyring {
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Self, KeyringError> {
         let current = Secret::filled(|out| random(out));
-        self.with(NodeKey::PeerSecret, Dual { current, also: None }).checked()
+        self.with_identity_written()
+            .with(NodeKey::PeerSecret, Dual { current, also: None })
+            .checked()
     }
 
     /// Parses the text of a node's keyring. Errors never quote the text.
@@ -150,14 +183,15 @@ impl NodeKeyring {
             (raw.backup_key, raw.backup_key_also),
             (raw.admission_key, raw.admission_key_also),
             (raw.peer_secret, raw.peer_secret_also),
+            (raw.identity_key, raw.identity_key_also),
         ];
-        let mut keys = [None, None, None];
+        let mut keys = [None, None, None, None];
         for ((slot, key), (current, also)) in keys.iter_mut().zip(NodeKey::ALL).zip(pairs) {
             let [field, field_also] = key.fields();
             let (current, also) = (one(field, current)?, one(field_also, also)?);
             *slot = match (current, also) {
                 (Some(current), also) => Some(Dual { current, also }),
-                (None, None) if key == NodeKey::PeerSecret => None,
+                (None, None) if matches!(key, NodeKey::PeerSecret | NodeKey::IdentityKey) => None,
                 (None, _) => return Err(KeyringError::Field { field, why: FieldError::Missing }),
             };
         }
@@ -168,7 +202,7 @@ impl NodeKeyring {
     }
 
     fn checked(self) -> Result<Self, KeyringError> {
-        let mut seen = Vec::with_capacity(6);
+        let mut seen = Vec::with_capacity(8);
         for (key, dual) in NodeKey::ALL.into_iter().zip(&self.keys) {
             let secrets =
                 dual.iter().flat_map(|dual| std::iter::once(&dual.current).chain(&dual.also));
@@ -220,19 +254,27 @@ impl NodeKeyring {
         key: NodeKey,
         random: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Self, StepError> {
-        let Dual { current, also } = self.dual(key).ok_or(StepError::Missing(key))?.clone();
+        let keyring = match key {
+            NodeKey::IdentityKey => self.with_identity_written(),
+            _ => self.clone(),
+        };
+        let Dual { current, also } = keyring.dual(key).ok_or(StepError::Missing(key))?.clone();
         if also.is_some() {
             return Err(StepError::NotComplete(key));
         }
         let also = Some(Secret::filled(|out| random(out)));
-        self.with(key, Dual { current, also }).checked().map_err(|_| StepError::BadRandomness)
+        keyring.with(key, Dual { current, also }).checked().map_err(|_| StepError::BadRandomness)
     }
 
     /// Second step: makes the new `key` the current one. Doing it again reverts the change.
     pub fn promoted(&self, key: NodeKey) -> Result<Self, StepError> {
         let Dual { current, also } = self.dual(key).ok_or(StepError::Missing(key))?.clone();
         let next = also.ok_or(StepError::NotStarted(key))?;
-        Ok(self.with(key, Dual { current: next, also: Some(current) }))
+        let keyring = match key {
+            NodeKey::PeerSecret => self.with_identity_written(),
+            _ => self.clone(),
+        };
+        Ok(keyring.with(key, Dual { current: next, also: Some(current) }))
     }
 
     /// Third step: accepts only the current `key`.
@@ -262,13 +304,15 @@ impl NodeKeyring {
 }
 
 impl ClientKeyring {
-    /// Copy with the admission key that the nodes use now. Root's also gets the backup key.
+    /// Copy with the admission key that the nodes use now. Root's also gets the backup key, and
+    /// one that names an identity key gets the present one.
     pub fn with_node_keys(&self, nodes: &NodeKeyring) -> Result<Self, KeyringError> {
-        if nodes.roster.master != *self.master() {
+        if nodes.roster.first_master() != *self.first_master() {
             return Err(KeyringError::AnotherCluster);
         }
         let current = |key| &nodes.dual(key).expect("a keyring without it does not parse").current;
-        self.with_shared(current(NodeKey::AdmissionKey), current(NodeKey::BackupKey))
+        let keyring = self.with_node_key(self.node_key().and_then(|_| nodes.public_key()));
+        keyring.with_shared(current(NodeKey::AdmissionKey), current(NodeKey::BackupKey))
     }
 }
 
@@ -332,6 +376,25 @@ mod tests {
             .join("\n");
         let alone = NodeKeyring::parse(&without).unwrap();
         assert_eq!(alone.promoted(key).unwrap_err(), StepError::Missing(key));
+    }
+
+    #[test]
+    fn the_identity_that_a_peer_secret_implies_outlasts_that_secret() {
+        let (_, node) = pair();
+        let text = node.to_text();
+        let lines = Vec::from_iter(text.lines().filter(|line| !line.starts_with("identity_key")));
+        let of_first_release = NodeKeyring::parse(&lines.join("\n")).unwrap();
+        let key = NodeKey::PeerSecret;
+
+        let added = of_first_release.added(key, &mut |out| out.fill(1)).unwrap();
+        let replaced = added.promoted(key).unwrap().retired(key).unwrap();
+        let copied = of_first_release.with_new_peer_secret(&mut |out| out.fill(2)).unwrap();
+
+        assert!(!added.to_text().contains("identity_key") && node.public_key().is_some());
+        for keyring in [of_first_release, replaced, copied] {
+            let stored = NodeKeyring::parse(&keyring.to_text()).unwrap();
+            assert_eq!(stored.public_key(), node.public_key());
+        }
     }
 
     #[test]

@@ -62,8 +62,9 @@ impl Log {
     /// Records the derived key and the nonce. Computes them from the clear header alone, as a
     /// receiver does.
     fn note(&mut self, keys: &Keys, sealed: &Batch) {
-        let (Head { lane, key_id, .. }, row) = (&**sealed.head(), sealed.first());
-        let address_key = keys.for_opening(*key_id, &lane.address).expect("it sealed just now");
+        let (Head { lane, key_id, salt, .. }, row) = (&**sealed.head(), sealed.first());
+        let address_key =
+            keys.for_opening(*key_id, &lane.address, salt).expect("it sealed just now");
         let secret = session_secret(&address_key, lane.address.as_str(), &session_of(sealed));
         *self.session_keys.entry(*secret.bytes()).or_default() += 1;
         let nonce = nonce(lane.id, row.sequence());

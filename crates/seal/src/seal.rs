@@ -17,6 +17,7 @@ use swarmmq_protocol::{
         Address, DedupHash, KeyHash, KeyId, KeyRenewal, LaneId, LaneName, ProducerEpoch,
         ProducerId, Salt, Sequence,
     },
+    key_pair::AgreementKey,
     limits::{KEY_BYTES_MAX, SEQUENCE_MAX, TAG_BYTES},
     mac::{self, MacKey},
     time::WallTime,
@@ -113,6 +114,8 @@ pub struct Sealer {
     limits: KeyLimits,
     key_schedule: KeySchedule,
     session: Session,
+    /// The private key whose public one is the salt.
+    agreement: Option<AgreementKey>,
     /// The routing keys of the latest addresses.
     routing: BTreeMap<Address, MacKey>,
     /// The lane of the latest message, so that a batch needs one lookup.
@@ -123,7 +126,21 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Creates a sealer for a new session.
+    /// Creates a sealer for a new session, from 256 new random bits. They stay secret; the
+    /// [salt](Sealer::salt) follows from them. Cost: 20 us.
+    pub fn drawn(
+        keys: &Keys,
+        producer: ProducerId,
+        epoch: ProducerEpoch,
+        random: &[u8; 32],
+    ) -> Self {
+        let agreement = AgreementKey::new(random);
+        let mut sealer = Self::new(keys, producer, epoch, Salt(agreement.public()));
+        sealer.agreement = Some(agreement);
+        sealer
+    }
+
+    /// Creates a sealer with a given salt. In key scheme 2 it cannot seal replies.
     ///
     /// * `salt`: 256 new random bits. Never use a salt for two sealers; their nonces would repeat.
     pub fn new(keys: &Keys, producer: ProducerId, epoch: ProducerEpoch, salt: Salt) -> Self {
@@ -132,6 +149,7 @@ impl Sealer {
             limits: KeyLimits::default(),
             key_schedule: KeySchedule::new(KeyRenewal(0)),
             session: Session { producer, epoch, salt, renewal: KeyRenewal(0) },
+            agreement: None,
             routing: BTreeMap::new(),
             latest: None,
             others: BTreeMap::new(),
@@ -144,6 +162,18 @@ impl Sealer {
     pub fn with_limits(mut self, limits: KeyLimits) -> Self {
         self.limits = limits;
         self
+    }
+
+    /// The salt of its session.
+    pub fn salt(&self) -> Salt {
+        self.session.salt
+    }
+
+    /// Continues with a session key that new `random` bits choose. Two copies of a process that
+    /// both do so no longer share keys and nonces, although they share salt and sequences.
+    pub fn redraw(&mut self, random: u32) {
+        // Half of the numbers stay for the renewals that follow.
+        self.begin_at(KeyRenewal(random >> 1));
     }
 
     /// Uses `keys` from the next message on. Messages that are already encrypted do not change.
@@ -178,8 +208,9 @@ impl Sealer {
     }
 
     /// Continues as if the session had already renewed its key this many times.
-    #[cfg(test)]
     pub(crate) fn begin_at(&mut self, renewal: KeyRenewal) {
+        let latest = self.latest.iter_mut().map(|(_, lane)| lane);
+        self.others.values_mut().chain(latest).for_each(|lane| lane.key = None);
         self.key_schedule = KeySchedule::new(renewal);
         self.session.renewal = renewal;
     }
@@ -270,7 +301,8 @@ impl Sealer {
         }
         if lane.key.as_ref().is_none_or(|key| key.head.lane.address != *address) {
             let Session { producer, epoch, salt, renewal } = self.session;
-            let (key_id, secret) = self.keys.for_sealing(address).ok_or(SealError::NoKey)?;
+            let key = self.keys.for_sealing(address, self.agreement.as_ref());
+            let (key_id, secret) = key.ok_or(SealError::NoKey)?;
             let name = LaneName { producer, epoch, id, address: address.clone() };
             let head = Arc::new(Head { lane: name, key_id, renewal, salt });
             let key = SessionKey::derive(&secret, address.as_str(), &self.session);
@@ -342,7 +374,7 @@ impl Opener {
         let (buffer, count) = match self.sessions.find(name.bytes()) {
             Some(key) => decrypt(key, batch),
             None => {
-                let secret = self.keys.for_opening(key_id, &lane.address);
+                let secret = self.keys.for_opening(key_id, &lane.address, &salt);
                 let secret = secret.ok_or(OpenError::UnknownKey(key_id))?;
                 let key = SessionKey::derive(&secret, lane.address.as_str(), &session);
                 let (buffer, count) = decrypt(&key, batch);
@@ -746,7 +778,7 @@ mod tests {
         let (producer, epoch) = (ProducerId(7), ProducerEpoch(1));
         let session = Session { producer, epoch, salt: SALT, renewal: KeyRenewal(0) };
         let keyring = ClusterKeys::sample(0xa0);
-        let (_, address_key) = keys().for_sealing(&address("a")).unwrap();
+        let (_, address_key) = keys().for_sealing(&address("a"), None).unwrap();
         let session_key = crate::derive::session_secret(&address_key, "a", &session);
         let printed =
             format!("{sealer:?} {opener:?} {opened:?} {headers:?} {keyring:?} {address_key:?}");

@@ -26,6 +26,7 @@ use crate::{
 struct Vectors {
     admission_key: String,
     master_key: String,
+    master_public_key: String,
     private_key: String,
     shard_counts: Vec<u32>,
     case: Vec<Case>,
@@ -101,17 +102,19 @@ impl Case {
     }
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+pub(crate) fn unhex(text: &str) -> Vec<u8> {
     base16ct::mixed::decode_vec(text).expect("hex digits")
 }
 
-fn array<const N: usize>(text: &str) -> [u8; N] {
+pub(crate) fn array<const N: usize>(text: &str) -> [u8; N] {
     unhex(text).try_into().expect("the field has its width")
 }
 
 fn vectors() -> Vectors {
     let vectors: Vectors = toml::from_str(include_str!("../testdata/envelope.toml")).unwrap();
     assert_eq!(vectors.case.len(), 17);
+    let master = MasterKey::parse(&vectors.master_key).unwrap();
+    assert_eq!(master.public().to_string(), vectors.master_public_key);
     vectors
 }
 
@@ -127,7 +130,7 @@ fn every_step_matches_the_second_implementation() {
         let (lane, sequence) =
             (LaneId(case.lane), Sequence(u64::from_be_bytes(array(&case.sequence))));
 
-        let (_, address_key) = keys.for_sealing(&address).unwrap();
+        let (_, address_key) = keys.for_sealing(&address, None).unwrap();
         assert_eq!(hex(address_key.bytes()), case.address_key, "{name}: address key");
         let session_key = session_secret(&address_key, &case.address, &session);
         assert_eq!(hex(session_key.bytes()), case.session_key, "{name}: session key");

@@ -15,7 +15,7 @@ use swarmmq_admin::{
     roster::{Edition, Grant},
 };
 use swarmmq_protocol::{
-    codec::{Field, record},
+    codec::{Field, Reader, record},
     id::KeyId,
     key_pair::{PrivateKey, PublicKey},
     limits::{ADDRESS_BYTES_MAX, TAG_BYTES},
@@ -36,6 +36,8 @@ record! {
         pub(crate) grantees: Vec<(u16, Option<Pattern>, Secret)>,
         /// The routing keys of the prefixes that the holder may publish to or administer.
         pub(crate) routing: Vec<(Pattern, Secret)>,
+        /// The private reply key of each epoch of the holder. They follow only if there are any.
+        pub(crate) replies: Vec<(KeyId, Secret)> = Vec::new(),
     }
 }
 
@@ -53,9 +55,12 @@ impl BoxedKeys {
     ) -> Option<Bytes> {
         let holder = <X25519 as Kem>::PublicKey::from_bytes(&holder.agree).ok()?;
         // A buffer that grows would leave keys behind.
-        let count = 1 + self.grantees.len() + self.routing.len();
+        let count = 1 + self.grantees.len() + self.routing.len() + self.replies.len();
         let mut text = BytesMut::with_capacity(count * (ADDRESS_BYTES_MAX + 48));
         self.put(&mut text);
+        if !self.replies.is_empty() {
+            self.replies.put(&mut text);
+        }
         let sealed = hpke::single_shot_seal_with_rng::<AesGcm256, HkdfSha256, X25519>(
             &OpModeS::Base,
             &holder,
@@ -80,7 +85,12 @@ impl BoxedKeys {
             ciphertext,
             &[],
         );
-        Self::from_bytes(Bytes::from_owner(Zeroizing::new(text.ok()?))).ok()
+        let mut reader = Reader::new(Bytes::from_owner(Zeroizing::new(text.ok()?)));
+        let mut keys = Self::read(&mut reader).ok()?;
+        if reader.remaining() > 0 {
+            keys.replies = Field::read(&mut reader).ok()?;
+        }
+        reader.end().is_ok().then_some(keys)
     }
 }
 

@@ -7,6 +7,7 @@ and SHA-256 from the standard library; the product uses `ring`. Prints the vecto
 import hashlib
 import hmac
 import struct
+import sys
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -54,6 +55,14 @@ def listed(*items):
 def key_pair(seed):
     return (Ed25519PrivateKey.from_private_bytes(hmac_sha256(seed, b"swarmmq/sign/v1")),
             X25519PrivateKey.from_private_bytes(hmac_sha256(seed, b"swarmmq/agree/v1")))
+
+
+def public(pair):
+    return b"".join(half.public_key().public_bytes_raw() for half in pair)
+
+
+def master_pair(master_key):
+    return key_pair(hkdf(b"swarmmq/master/v1", master_key, b""))
 
 
 def hpke_seal(receiver, info, plaintext):
@@ -193,6 +202,104 @@ def seal(name, address=b"shop.orders", lane=3, key_id=1 << 40 | 0xC0FFEE, produc
         print("compressed = true")
 
 
+def second_scheme():
+    """The principal `till` asks the service `sum`, which `adder` serves. Roster 5 replaces the master key."""
+    masters = {4: MASTER_KEY, 5: secret("second master key")}
+    seeds = {b"till": PRIVATE_KEY, b"adder": secret("private key of adder")}
+    key_ids = {version: version << 40 | 0xC0FFEE for version in masters}
+
+    def of_epoch(label, version):
+        return hkdf(label, masters[version], struct.pack(">Q", key_ids[version]) + SENDER)
+
+    def reply_key(version):
+        return X25519PrivateKey.from_private_bytes(of_epoch(b"swarmmq/reply-key/v1", version))
+
+    def handover(signer):
+        following = public(master_pair(masters[5]))
+        wrapped = AESGCM(hkdf(b"swarmmq/handover/v1", masters[5], b"")).encrypt(bytes(12), MASTER_KEY, b"")
+        signature = master_pair(signer)[0].sign(string(b"swarmmq/handover/v1") + struct.pack(">Q", 5) + following)
+        return number(5) + public(master_pair(MASTER_KEY)) + following + wrapped + signature
+
+    def keys(name, version, holder=None, signer=None, handover_signer=MASTER_KEY, branch="", prefix=b"sum",
+             stated=SENDER, copies=1):
+        key_id, grantee_key = key_ids[version], secret("grantee %s %d" % (name.decode(), version))
+        requester = hashlib.sha256(b"swarmmq/requester/v1" + struct.pack(">Q", key_id) + SENDER).digest()[:16]
+        scheme = number(1) + listed(requester + reply_key(version).public_key().public_bytes_raw())
+        scheme += listed(handover(handover_signer)) if version == 5 else listed()
+        lineage = [secret("lineage %d%s" % (each, branch), 8) for each in range(version, 0, -1)]
+        author = hashlib.sha256(b"swarmmq/author/v1" + public(key_pair(PRIVATE_KEY)) + b"sum").digest()[:16]
+        edition = b"\0" + scheme + number(version) + listed(*lineage) + listed(author)
+        if name == SENDER:
+            boxed = listed(number(0) + b"\0" + grantee_key)
+            boxed += listed(string(b"sum") + below(hkdf(b"swarmmq/routing/v1", MASTER_KEY, b""), b"sum"))
+            boxed += listed(number(key_id) + of_epoch(b"swarmmq/reply-key/v1", version))
+        else:
+            boxed = listed(number(0) + b"\1" + string(b"sum") + grantee_key) + listed()
+        pair = key_pair(seeds[holder or name])
+        sealed = hpke_seal(pair[1].public_key(), b"swarmmq/key-box/v1", boxed)
+        signed = string(b"swarmmq/key-box/v1") + hashlib.sha256(edition).digest() + public(pair) + sealed
+        signature = master_pair(signer or masters[version])[0].sign(signed)
+        about = b"swarmmq/grant/v1" + struct.pack(">Q", key_id) + b"\1" + SENDER + b" " + prefix
+        key = below(of_epoch(b"swarmmq/epoch/v1", version), prefix)
+        grant = number(0) + string(prefix) + AESGCM(grantee_key).encrypt(hashlib.sha256(about).digest()[:12], key, about)
+        epoch = number(key_id) + string(stated) + b"\1" + listed(grant)
+        return edition + listed(number(0)) + string(sealed) + signature + listed(*[epoch] * copies)
+
+    def show(**fields):
+        for field, value in fields.items():
+            print('%s = "%s"' % (field, value if isinstance(value, str) else value.hex()))
+
+    def metadata(seed, address):
+        signature = key_pair(seed)[0].sign(string(b"swarmmq/metadata/v1") + address + b" policy")
+        return b"policy" + public(key_pair(seed)) + signature
+
+    print("# Made by `make_vectors.py 2`; see README.md. Bytes are hex.")
+    show(admission_key=ADMISSION_KEY, master_public_key=public(master_pair(MASTER_KEY)))
+    show(requester_private_key=seeds[b"till"], responder_private_key=seeds[b"adder"])
+    show(requester_keys=keys(b"till", 5), responder_keys_before=keys(b"adder", 4), responder_keys=keys(b"adder", 5))
+
+    address, producer, session_secret = b"_reply.till.1.sum", secret("responder", 16), secret("session")
+    session = X25519PrivateKey.from_private_bytes(session_secret)
+    salt, shared = session.public_key().public_bytes_raw(), session.exchange(reply_key(5).public_key())
+    address_key = hkdf(shared, below(of_epoch(b"swarmmq/epoch/v1", 5), b"sum"), b"swarmmq/reply/v1")
+    session_key = hkdf(salt, address_key, b"swarmmq/session/v1" + string(address) + producer + struct.pack(">QI", 1, 0))
+    head = bytes([2, 1]) + producer + struct.pack(">QIQI", 1, 0, key_ids[5], 0) + salt + string(address)
+    header = struct.pack(">I", 16 + 16 + 6) + (1).to_bytes(6, "big") + (1000).to_bytes(6, "big")
+    encrypted = AESGCM(session_key).encrypt(struct.pack(">IQ", 0, 1), b"\0hello", head + header)
+    print("\n[reply]")
+    show(session_secret=session_secret, shared_secret=shared, address_key=address_key, session_key=session_key)
+    show(body=b"hello", head=head, row=header + encrypted[-16:] + encrypted[:-16])
+
+    for name, signed, is_valid in [
+        ("of an administrator", metadata(PRIVATE_KEY, b"sum"), True),
+        ("of the master key", metadata(hkdf(b"swarmmq/master/v1", masters[5], b""), b"sum"), True),
+        ("of the replaced master key", metadata(hkdf(b"swarmmq/master/v1", MASTER_KEY, b""), b"sum"), False),
+        ("of a reader", metadata(seeds[b"adder"], b"sum"), False),
+        ("for another address", metadata(PRIVATE_KEY, b"sum.other"), False),
+    ]:
+        print("\n[[metadata]]")
+        show(name=name, signed=signed)
+        print("is_valid = %s" % str(is_valid).lower())
+
+    for name, content in [
+        ("the same version again", keys(b"adder", 4)),
+        ("another branch", keys(b"adder", 5, branch="b")),
+        ("signed by another key", keys(b"adder", 5, signer=secret("another key"))),
+        ("signed by the replaced master key", keys(b"adder", 5, signer=MASTER_KEY)),
+        ("a handover that the master key has not signed", keys(b"adder", 5, handover_signer=masters[5])),
+        ("the box of another principal", keys(b"adder", 5, holder=b"till")),
+        ("another sender than the grant states", keys(b"adder", 5, stated=b"eve")),
+        ("a grant outside the prefix of its readers", keys(b"adder", 5, prefix=b"bank")),
+        ("an epoch twice", keys(b"adder", 5, copies=2)),
+    ]:
+        print("\n[[refused]]")
+        show(name=name, keys=content)
+
+
+if sys.argv[1:] == ["2"]:
+    second_scheme()
+    sys.exit()
+
 TRACE = secret("trace", 16 + 8) + b"\1"
 HEADERS = [("content-type", b"application/json"), ("größe", b"\xff\0"), ("empty", b"")]
 LONG_ADDRESS = b".".join([b"a" * 64, b"b" * 64, b"c" * 64, b"d" * 60])
@@ -200,6 +307,7 @@ LONG_ADDRESS = b".".join([b"a" * 64, b"b" * 64, b"c" * 64, b"d" * 60])
 print("# Made by make_vectors.py; see README.md. Bytes and numbers of 64 bits and more are hex, big-endian.")
 print('admission_key = "%s"' % ADMISSION_KEY.hex())
 print('master_key = "%s"' % MASTER_KEY.hex())
+print('master_public_key = "%s"' % public(master_pair(MASTER_KEY)).hex())
 print('private_key = "%s"' % PRIVATE_KEY.hex())
 print("shard_counts = %s" % SHARD_COUNTS)
 seal("plain")

@@ -17,6 +17,7 @@ use std::{
 use serde::{Deserialize, de::IgnoredAny};
 use swarmmq_admin::roster::Roster;
 use swarmmq_protocol::{
+    key_pair::{PrivateKey, implied_identity_key, node_identity},
     mac::{DualKey, MacKey, peer_secret as proven},
     time::Instant,
 };
@@ -36,6 +37,8 @@ const KEYRING_KEYS: &[&str] = &[
     "admission_key_also",
     "peer_secret",
     "peer_secret_also",
+    "identity_key",
+    "identity_key_also",
     "roster",
 ];
 
@@ -50,6 +53,8 @@ struct Raw {
     admission_key_also: Option<Zeroizing<String>>,
     peer_secret: Option<Zeroizing<String>>,
     peer_secret_also: Option<Zeroizing<String>>,
+    identity_key: Option<Zeroizing<String>>,
+    identity_key_also: Option<Zeroizing<String>>,
     roster: String,
 }
 
@@ -64,9 +69,18 @@ pub(crate) struct NodeKeyring {
     /// Shared secret with which nodes authenticate each other. Missing in keyrings of single-node
     /// versions.
     pub(crate) peer_secret: Option<DualKey>,
+    /// Missing in keyrings of release 0.2.0.
+    pub(crate) identity_key: Option<DualKey>,
 }
 
 impl NodeKeyring {
+    /// The key pairs with which the node proves itself to clients.
+    pub(crate) fn identities(&self) -> Vec<PrivateKey> {
+        let implied = |peer: &DualKey| MacKey::new(*implied_identity_key(&peer.current)).into();
+        let keys = self.identity_key.clone().or_else(|| self.peer_secret.as_ref().map(implied));
+        keys.iter().flat_map(DualKey::all).map(node_identity).collect()
+    }
+
     /// The error for a node that has peers but no secret to authenticate them.
     ///
     /// * `path`: of the keyring.
@@ -163,6 +177,8 @@ impl NodeKeyring {
         }
         let peer =
             file.peer_secret.as_ref().map(|text| dual("peer_secret", text, &file.peer_secret_also));
+        let identity = file.identity_key.as_ref();
+        let identity = identity.map(|text| dual("identity_key", text, &file.identity_key_also));
         let roster = Roster::from_hex(&file.roster).ok_or_else(|| {
             StartError::config(
                 format!("{}: its roster is damaged", path.display()),
@@ -171,6 +187,7 @@ impl NodeKeyring {
         })?;
         Ok(Self {
             roster: roster.into(),
+            identity_key: identity.transpose()?,
             backup_key: dual("backup_key", &file.backup_key, &file.backup_key_also)?,
             admission_key: dual("admission_key", &file.admission_key, &file.admission_key_also)?,
             peer_secret: peer.transpose()?.map(|DualKey { current, also }| DualKey {
@@ -180,11 +197,12 @@ impl NodeKeyring {
         })
     }
 
-    fn parts(&self) -> [(&'static str, Option<&DualKey>); 3] {
+    fn parts(&self) -> [(&'static str, Option<&DualKey>); 4] {
         [
             ("backup_key", Some(&self.backup_key)),
             ("admission_key", Some(&self.admission_key)),
             ("peer_secret", self.peer_secret.as_ref()),
+            ("identity_key", self.identity_key.as_ref()),
         ]
     }
 
@@ -208,7 +226,7 @@ impl NodeKeyring {
     }
 
     /// Number of active keys of each kind.
-    pub(crate) fn counts(&self) -> [(&'static str, usize); 3] {
+    pub(crate) fn counts(&self) -> [(&'static str, usize); 4] {
         self.parts().map(|(name, dual)| (name, dual.map_or(0, |dual| dual.all().count())))
     }
 
@@ -360,7 +378,7 @@ mod tests {
         assert!(reload(&mut file, also(text("11", "33"), "peer_secret", "44")));
         assert_eq!(
             file.keys().counts(),
-            [("backup_key", 1), ("admission_key", 1), ("peer_secret", 2)]
+            [("backup_key", 1), ("admission_key", 1), ("peer_secret", 2), ("identity_key", 0)]
         );
         let next = file.keys().peer_secret.as_ref().unwrap().also.as_ref().unwrap().fingerprint();
         assert!(reload(&mut file, also(text("11", "44"), "peer_secret", "33")));

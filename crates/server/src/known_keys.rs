@@ -73,6 +73,7 @@ mod tests {
             backup_key: key(access),
             admission_key: key(admission),
             peer_secret: Some(key(peer)),
+            identity_key: None,
         }
     }
 

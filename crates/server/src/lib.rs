@@ -505,6 +505,7 @@ fn node_config(
         first_roster: keyring.roster.clone(),
         backup_key: keyring.backup_key.clone(),
         admission_key: keyring.admission_key.clone(),
+        identities: keyring.identities(),
         secret,
         // A node without peers shares the secret with no other node.
         cluster_secret: keyring

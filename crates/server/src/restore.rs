@@ -91,7 +91,7 @@ impl RestorePlan {
             ));
         }
         refuse_data(&config.data)?;
-        let own = NodeKeyring::load(&config.keyring, false)?.roster.master;
+        let own = NodeKeyring::load(&config.keyring, false)?.roster.first_master();
         if self.master.is_some_and(|master| master != own) {
             return Err(StartError::config(
                 format!(

@@ -208,6 +208,7 @@ fn config(keys: &ClusterKeys) -> Config {
         first_roster: keys.nodes.roster().clone().into(),
         backup_key: MacKey::new(random()).into(),
         admission_key: keys.root.admission_key().into(),
+        identities: Vec::new(),
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: 16 << 20,
         secret: PrivateKey::new(random()),

@@ -109,7 +109,6 @@ fn hkdf(salt: &[u8], secret: &[u8], info: &[&[u8]]) -> [u8; 32] {
 fn session_cipher(keys: &Keys, head: &[u8]) -> Aes256Gcm {
     let epoch = hkdf(b"swarmmq/epoch/v1", &keys.master, &[&head[30..38], b"root"]);
     let segments = head[75..].split(|byte| *byte == b'.');
-    let segments = segments.skip(if head[75..].starts_with(b"_reply.") { 3 } else { 0 });
     let address_key = segments.fold(epoch, |key, it| hkdf(b"swarmmq/segment/v1", &key, &[it]));
     let info = [b"swarmmq/session/v1", &head[74..], &head[2..26], &head[38..42]];
     Aes256Gcm::new_from_slice(&hkdf(&head[42..74], &address_key, &info)).expect("32 bytes")
@@ -130,7 +129,9 @@ fn reference_decrypt(keys: &Keys, bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
         let msg = [&bytes[tag + 16..end], &bytes[tag..tag + 16]].concat();
         let plain = cipher.decrypt(&nonce.into(), Payload { msg: &msg, aad: &aad }).ok();
         plain.filter(|_| {
-            keys.own.sealing_key().is_some_and(|id| bytes[30..38] == id.0.to_be_bytes())
+            // A reply needs the private key of its salt, which no mutation finds.
+            !bytes[75..head].starts_with(b"_reply.")
+                && keys.own.sealing_key().is_some_and(|id| bytes[30..38] == id.0.to_be_bytes())
         })
     };
     rows.into_iter().map(decrypt).collect()

@@ -38,7 +38,7 @@ pub(super) fn client(input: &[u8]) -> u64 {
     let Some((first, stream)) = input.split_first() else { return mark.done() };
     // Not the recorded keys, so the recorded proofs must fail.
     let (key, admission) = (PrivateKey::new([0x55; 32]), MacKey::new([0x66; 32]));
-    let credential = Credential { principal: "app".into(), key, admission };
+    let credential = Credential { principal: "app".into(), key, admission, node: None };
     let mut reader = FrameReader::new();
     reader.buffer().extend_from_slice(stream);
     let mut out = BytesMut::new();

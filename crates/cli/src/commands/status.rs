@@ -170,7 +170,8 @@ async fn fetch_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
     // Settings need a leader. Without one, the status is printed without them.
     let settings = timeout(SETTINGS_TIME_MAX, client.admin(AdminRequest::SettingList));
     let scrubbers = timeout(SCRUBBERS_TIME_MAX, client.admin(AdminRequest::Scrub(pass)));
-    let (view, settings, scrubbers) = tokio::join!(view, settings, scrubbers);
+    let keys = timeout(SETTINGS_TIME_MAX, client.keys());
+    let (view, settings, scrubbers, keys) = tokio::join!(view, settings, scrubbers, keys);
     // A pass needs more rights than the view, so its refusal comes first.
     let scrubbers = match scrubbers {
         Ok(Ok(Some(AdminResponse::Scrub(all)))) => all,
@@ -184,8 +185,13 @@ async fn fetch_status(target: &Target, pass: Option<u64>) -> Outcomes<Status> {
         }
         _ => None,
     };
-    let status =
-        Status { open_join, seen_by: Some(view.identity.node.0), ..Status::of(view.report) };
+    let key_scheme = keys.ok().and_then(Result::ok).map(|keys| keys.scheme());
+    let status = Status {
+        open_join,
+        key_scheme,
+        seen_by: Some(view.identity.node.0),
+        ..Status::of(view.report)
+    };
     Ok(status.with_scrubbers(scrubbers))
 }
 

@@ -39,6 +39,9 @@ pub(crate) struct Status {
     /// Whether nodes may join without a token. `None`: unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) open_join: Option<bool>,
+    /// 1 until `access upgrade`, then 2. `None`: unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key_scheme: Option<u8>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) shards: Vec<Shard>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -148,6 +151,7 @@ impl Status {
             cluster: Some(report.cluster.to_string()),
             seen_by: None,
             open_join: None,
+            key_scheme: None,
             survives: Some(Losses::of(&report)),
             backup_lag_ms: report.backup_lag_ms,
             verified: None,
@@ -195,6 +199,7 @@ impl Status {
             cluster: None,
             seen_by: None,
             open_join: None,
+            key_scheme: None,
             nodes: Vec::new(),
             shards: Vec::new(),
             cluster_shard: None,
@@ -299,6 +304,11 @@ impl Status {
                 print_line(format!("the following backup is {:.1} s behind", ms as f64 / 1e3));
             }
             self.scrubbers.iter().for_each(|all| self.show_scrubbers(all));
+            if self.key_scheme == Some(1) {
+                print_line(
+                    "key scheme 1: readers of requests can open replies, and new readers get earlier keys\n  next: when nothing of release 0.2.0 is left, `swarmmq upgrade finalize` and `swarmmq access upgrade`",
+                );
+            }
             if self.open_join == Some(true) {
                 print_line("open join: nodes with the peer secret can join without a token");
             }

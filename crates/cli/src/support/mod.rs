@@ -14,6 +14,7 @@ pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod input;
 pub(crate) mod join_token;
+pub(crate) mod keyring_edit;
 pub(crate) mod line;
 pub(crate) mod master_key;
 pub(crate) mod measure;

@@ -288,7 +288,7 @@ fn guess(address: &str, number: u64) -> Option<Code> {
     seed[..8].copy_from_slice(&number.to_be_bytes());
     let mut out = BytesMut::new();
     let (key, admission) = (PrivateKey::new(seed), MacKey::new(seed));
-    let credential = Credential { principal: "root".into(), key, admission };
+    let credential = Credential { principal: "root".into(), key, admission, node: None };
     let mut handshake = ClientHandshake::start(credential, [7; 32], &mut out);
     let mut reader = FrameReader::new();
     loop {

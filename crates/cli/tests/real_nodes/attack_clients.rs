@@ -288,7 +288,8 @@ fn all_zero_and_wrong_keys_decrypt_nothing() {
     let roster = fs::read_to_string(dev.directory().join("master.roster")).unwrap();
     let roster = swarmmq_admin::roster::Roster::from_hex(&roster).unwrap();
     assert!(Keys::of_roster(&keyring, &roster).is_ok());
-    for line in text.lines().filter(|line| line.contains(" = \"") && !line.starts_with("master")) {
+    for line in text.lines().filter(|line| line.contains(" = \"") && !line.contains("_public_key"))
+    {
         let (name, value) = line.split_once(" = ").unwrap();
         let digits = value.trim_matches('"');
         let with = |other: &str| ClientKeyring::parse(&text.replace(digits, &other.repeat(64)));

@@ -610,7 +610,7 @@ fn pruning_keeps_what_the_remaining_backups_need() {
     let in_progress = dev.path("backups/shards/0/00001000-0123456789abcdef");
     fs::write(&in_progress, "").unwrap();
     json(&dev, "address purge orders --yes");
-    assert!(back_up_and_prune() < 1000);
+    assert!(back_up_and_prune() < 1500, "the largest file has only the roster");
     assert!(in_progress.exists());
 }
 

@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
 use swarmmq_admin::{
     access::{AccessRequest, Rules},
-    roster::{Member, Members, ROSTER_BYTES_MAX},
+    roster::{Member, Members, ROSTER_BYTES_MAX, Roster},
 };
 use swarmmq_client::{Address, AdminRequest, Metadata, Options, SwarmMq};
 use swarmmq_protocol::{
@@ -37,18 +37,18 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(60);
 
-fn run(dev: &Dev, line: &str) -> Output {
+pub(crate) fn run(dev: &Dev, line: &str) -> Output {
     dev.run(&Vec::from_iter(line.split(' ').chain(["--json"])))
 }
 
 #[track_caller]
-fn json(dev: &Dev, line: &str) -> Value {
+pub(crate) fn json(dev: &Dev, line: &str) -> Value {
     let output = run(dev, line);
     ok(&output);
     last(&output)
 }
 
-fn add(dev: &Dev, name: &str, rules: &str) {
+pub(crate) fn add(dev: &Dev, name: &str, rules: &str) {
     let rules = rules.replace(' ', " --allow ");
     json(
         dev,
@@ -65,8 +65,16 @@ fn ended_epochs(dev: &Dev) -> usize {
 
 /// For each message in the backup `late`: its address, and whether the keyring `thief` opens it,
 /// with the secrets of a node and the rosters of that backup and of the backup `early`.
-fn opened_by(dev: &Dev, thief: &str) -> Vec<(String, bool)> {
+pub(crate) fn opened_by(dev: &Dev, thief: &str) -> Vec<(String, bool)> {
     let thief = swarmmq_client::ClientKeyring::load(&dev.path(thief)).unwrap();
+    opened_with(dev, |loot, roster| loot.search(thief.private_key(), roster))
+}
+
+/// The same with the keys that `search` finds in those rosters.
+pub(crate) fn opened_with(
+    dev: &Dev,
+    search: impl Fn(&mut swarmmq_seal::Loot, &Roster),
+) -> Vec<(String, bool)> {
     let nodes = fs::read_to_string(dev.directory().join("node.keyring")).unwrap();
     let mut loot = swarmmq_seal::Loot::of_node(&swarmmq_seal::NodeKeyring::parse(&nodes).unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -78,7 +86,7 @@ fn opened_by(dev: &Dev, thief: &str) -> Vec<(String, bool)> {
             let backups = swarmmq_backup::Repository::open(path.to_str().unwrap(), false, memory);
             let backups = backups.unwrap().trusting(None);
             let point = backups.restore_point(None, None, crate::attacker::now()).await.unwrap();
-            loot.search(thief.private_key(), point.roster().unwrap());
+            search(&mut loot, point.roster().unwrap());
             for address in point.addresses().into_keys().filter(|_| name == "late") {
                 for mut messages in point.messages(address, None) {
                     while let Some((_, sealed)) = messages.next().await.unwrap() {
@@ -108,9 +116,9 @@ fn a_replaced_keyring_opens_nothing_that_is_sealed_after_its_overlap() {
     });
     let metadata =
         || runtime.block_on(async { connect(keyring(&dev)).await.metadata("shop.before").await });
+    json(&dev, "backup create --to early");
     json(&dev, "access rotate slow --overlap 1h --out slow-2");
     let version = json(&dev, "access rotate reader --overlap 3s --out reader-2")["roster"].take();
-    json(&dev, "backup create --to early");
     json(&dev, "dev stop 1");
     json(&dev, "dev start 1");
 
@@ -528,7 +536,7 @@ fn rotating_all_shared_secrets_under_load_loses_nothing() {
         of_all(taken, steps);
         last(&output)["keys"][which.replace('-', "_")].clone()
     };
-    for which in ["peer-secret", "admission-key", "backup-key"] {
+    for which in ["peer-secret", "admission-key", "backup-key", "identity-key"] {
         let before = step("add", which);
         let after = step("promote", which);
         assert_eq!((&before[0], &before[1]), (&after[1], &after[0]));

@@ -37,6 +37,7 @@ mod healing;
 mod history;
 mod io_threads;
 mod joining;
+mod key_scheme;
 mod keys;
 mod library;
 mod load;

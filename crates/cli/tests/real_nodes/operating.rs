@@ -167,6 +167,7 @@ fn a_lost_node_keyring_can_be_restored_from_the_client_keyring() {
             file.write_all(format!("{}\nroster = \"{roster}\"", lines.join("\n")).as_bytes())
         })
         .unwrap();
+    ok(&dev.run(&["keys", "sync", ".swarmmq/node.keyring"]));
     ok(&dev.run(&["dev", "up"]));
     assert_eq!(
         column(&dev.run(&["recv", "a", "-n", "1", "--timeout", "20s", "--json"]), "body"),

@@ -232,7 +232,7 @@ impl Keyring {
         access: &Access,
     ) -> Result<Option<Adopted>, String> {
         let old = self.keys.keyring();
-        if keyring.master() != old.master() {
+        if keyring.first_master() != old.first_master() {
             return Err("its master key is another: that is the keyring of another cluster".into());
         }
         if keyring.principal() != old.principal() {

@@ -16,7 +16,7 @@ use swarmmq_protocol::{
     envelope,
     error::Code,
     frame::{Published, Resolved, Response},
-    id::{Address, NodeId, ProducerEpoch, ProducerId, Salt, ShardId},
+    id::{Address, NodeId, ProducerEpoch, ProducerId, ShardId},
     limits::{PLAINTEXT_FRAMING_BYTES_MAX, SHARDS_MAX, TAG_BYTES},
     mac,
     policy::Policy,
@@ -34,7 +34,7 @@ use tokio::sync::oneshot;
 use super::{addresses::Addresses, tags::Tags};
 use crate::{
     Error, Message, Options, ProducerOptions, Receipt, SendError,
-    clock::{Clock, after},
+    clock::{Clock, SleepMeter, after},
     commands::{Identity, Outgoing, SendReply},
     connection::Connection,
     error::during,
@@ -133,6 +133,7 @@ pub(super) struct Producers {
     keys: Keys,
     key_limits: KeyLimits,
     /// How long a closing producer may take to end its session.
+    sleep: SleepMeter,
     close_timeout: Duration,
     /// The open connections, for new sessions.
     connections: Connections,
@@ -165,6 +166,7 @@ impl Producers {
             clock,
             keys: Keys::none(&options.keyring),
             key_limits: options.key_limits,
+            sleep: SleepMeter::start(),
             close_timeout: options.close_timeout,
             connections: Connections::default(),
             policy: Policy::default(),
@@ -228,7 +230,18 @@ impl Producers {
         self.clock.welcomed(server_time);
     }
 
+    /// Lets every session go on with a key that no copy of this process has. A copy that resumes
+    /// from a snapshot of its machine loses its connections, or finds that it has slept.
+    fn redraw_keys(&mut self) {
+        for state in self.states.values_mut() {
+            state.sealer.redraw(u32::from_be_bytes(crate::random()));
+        }
+    }
+
     pub(super) fn connected(&mut self, via: Via, window: Window) {
+        if via == Via::Gateway {
+            self.redraw_keys();
+        }
         self.has_gateway |= via == Via::Gateway;
         self.connections.connected(via, window.0, window.1);
         self.states.values_mut().for_each(|state| state.session.connected(via, window.0, window.1));
@@ -266,6 +279,7 @@ impl Producers {
             self.has_gateway = false;
             self.addresses.disconnected();
         }
+        self.redraw_keys();
         self.connections.disconnected(via);
         self.states.values_mut().for_each(|state| state.session.disconnected(via));
     }
@@ -312,12 +326,12 @@ impl Producers {
             (mac::owned_by(self.keys.keyring().principal(), random), ProducerEpoch(1))
         };
         let (producer, epoch) = named.unwrap_or_else(unnamed);
-        let salt = Salt(crate::random());
+        let sealer = Sealer::drawn(&self.keys, producer, epoch, &crate::random());
         let mut session = producer::Producer::new(ProducerConfig {
             tag: tag as u16,
             producer,
             epoch,
-            salt,
+            salt: sealer.salt(),
             created_at: self.clock.wall(),
             admission: self.keys.keyring().admission_key(),
             creates: self.creates,
@@ -333,7 +347,7 @@ impl Producers {
         }
         session.use_connections(self.connections.clone());
         session.set_policy(self.policy);
-        (session, Sealer::new(&self.keys, producer, epoch, salt).with_limits(self.key_limits))
+        (session, sealer.with_limits(self.key_limits))
     }
 
     /// Replaces a session that was fenced.
@@ -356,6 +370,9 @@ impl Producers {
 
     /// Takes a batch of messages from the program.
     pub(super) fn submit(&mut self, producer: u64, address: Address, mut replies: SendReply) {
+        if self.sleep.take().is_some() {
+            self.redraw_keys();
+        }
         let Some(state) = self.states.get(&producer).filter(|state| !state.closing) else {
             return replies.refuse(if self.rejected.contains(&producer) {
                 let message = "too many producers and consumers on one connection".into();

@@ -23,7 +23,7 @@ use swarmmq_protocol::{
     envelope::Batch,
     error::Code,
     frame::{Pull, Refused, Subscribe},
-    handshake::{Candidates, TaskId},
+    handshake::{Candidates, NEEDS_KEY_SCHEME_2, TaskId},
     id::{Address, GroupName, ProducerId},
     key_pair::PublicKey,
     limits::PUBLISH_WINDOW_BYTES,
@@ -309,6 +309,8 @@ impl Clients {
         Candidates {
             keys,
             admission: cx.config.admission_key.clone(),
+            identities: cx.config.identities.clone(),
+            needs_key_scheme_2: cx.roster().has_scheme_2(),
             is_known: member.is_some()
                 && (is_root(name) || found.is_some_and(|(_, principal)| principal.enabled)),
             is_learning: cx.shards.is_learning(),
@@ -494,6 +496,10 @@ impl Clients {
             let Some((identity, key)) = proven else { continue };
             if let Err(why) = Self::check_identity(cx, identity, key) {
                 ended.push((*id, Code::Unauthenticated, why));
+                continue;
+            }
+            if cx.roster().has_scheme_2() && !state.knows_key_scheme_2 {
+                ended.push((*id, Code::Unauthenticated, NEEDS_KEY_SCHEME_2));
                 continue;
             }
             // Any principal can change the catalog, which must not cost a walk over these.

@@ -7,6 +7,7 @@ use swarmmq_admin::frame::Frame;
 use swarmmq_protocol::{
     codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
+    extension::Features,
     frame::{
         self, Availability, Body, CloseLane, FrameError, FrameHeader, FrameKind, GoAway, OpenLane,
         Pong, Publish, Refused, Response as Reply, Skip,
@@ -92,6 +93,7 @@ pub(crate) struct Connection {
     pub(crate) takes_slot: bool,
     /// Largest sealed message that the client can receive, in bytes.
     message_bytes_max: u32,
+    pub(super) knows_key_scheme_2: bool,
     /// Principal named by the certificate that the client has shown. It has also proven to have the
     /// key.
     certificate: Option<String>,
@@ -252,6 +254,7 @@ impl Clients {
                 source,
                 takes_slot: false,
                 message_bytes_max: 0,
+                knows_key_scheme_2: false,
                 certificate: None,
                 key: None,
                 only_administrates: false,
@@ -332,6 +335,7 @@ impl Clients {
                 (state.stage, state.task) = (ConnectionState::Ready, task);
                 state.message_bytes_max = handshake.message_bytes_max();
                 state.endpoint = handshake.endpoint();
+                state.knows_key_scheme_2 = handshake.features().has(Features::KEY_SCHEME_2);
                 state.takes_slot = self.connection_slots.take(purpose);
                 state.only_administrates = purpose == handshake::Purpose::Administration;
                 let identity =

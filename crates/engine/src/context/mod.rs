@@ -107,7 +107,7 @@ impl Context {
     /// The roster in force. One that another master key has signed does not count (promise P12).
     pub(crate) fn roster(&self) -> &Roster {
         let (first, stored) = (&*self.config.first_roster, &self.shards.catalog().access.roster);
-        stored.as_ref().filter(|stored| stored.master == first.master).unwrap_or(first)
+        stored.as_ref().filter(|stored| stored.descends_from(&first.master)).unwrap_or(first)
     }
 
     /// Whether a key epoch has ended at least `overlaps` times `keys.overlap` ago.

@@ -85,6 +85,8 @@ pub struct Config {
     pub backup_key: DualKey,
     /// Admission key: verifies sealed messages without being able to open them.
     pub admission_key: DualKey,
+    /// Identity keys, which prove to clients that this is a node. No client has them.
+    pub identities: Vec<PrivateKey>,
     /// Bytes of one log segment.
     pub segment_bytes: u32,
     /// Payload bytes cached in memory, so that deliveries need no disk read.
@@ -154,6 +156,8 @@ pub enum Input {
         backup_key: DualKey,
         /// See [`Config::admission_key`].
         admission_key: DualKey,
+        /// See [`Config::identities`].
+        identities: Vec<PrivateKey>,
         /// See [`Config::cluster_secret`].
         cluster_secret: DualKey,
     },

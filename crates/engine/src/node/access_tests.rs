@@ -969,7 +969,12 @@ fn keys(world: &mut World, admission: (u8, Option<u8>)) {
     let dual =
         |(current, also): (u8, Option<u8>)| DualKey { current: key(current), also: also.map(key) };
     let (backup_key, admission_key) = (key(1).into(), dual(admission));
-    let input = Input::Keys { backup_key, admission_key, cluster_secret: key(3).into() };
+    let input = Input::Keys {
+        backup_key,
+        admission_key,
+        identities: Vec::new(),
+        cluster_secret: key(3).into(),
+    };
     world.node.handle(world.now, input);
     world.run();
 }

@@ -204,10 +204,10 @@ impl Node {
                 self.clients.connected(cx, connection, nonce, source);
             }
             Input::ConnectionSlots { clients_max } => self.clients.set_slots(clients_max),
-            Input::Keys { backup_key, admission_key, cluster_secret } => {
+            Input::Keys { backup_key, admission_key, identities, cluster_secret } => {
                 self.peers.overlay_mut().set_secret(cluster_secret.clone());
                 (cx.config.backup_key, cx.config.admission_key) = (backup_key, admission_key);
-                cx.config.cluster_secret = cluster_secret;
+                (cx.config.identities, cx.config.cluster_secret) = (identities, cluster_secret);
             }
             Input::Configured { addresses, zone, weight, cache_bytes_max, reserve_bytes } => {
                 let rest = Config { zone, weight, ..cx.config.clone() };

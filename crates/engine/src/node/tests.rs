@@ -130,7 +130,7 @@ impl Internals for Node {
 /// The key of `who` with this number.
 fn credential(who: &str, generation: u64) -> Credential {
     let key = PrivateKey::new(mac::sha256(&[who.as_bytes(), &generation.to_be_bytes()]));
-    Credential { principal: who.to_owned(), key, admission: MacKey::new([2; 32]) }
+    Credential { principal: who.to_owned(), key, admission: MacKey::new([2; 32]), node: None }
 }
 
 fn root_credential() -> Credential {
@@ -146,6 +146,7 @@ fn config() -> Config {
         first_roster: Roster::sample(1, root_credential().key.public(), BTreeMap::new()).into(),
         backup_key: MacKey::new([1; 32]).into(),
         admission_key: MacKey::new([2; 32]).into(),
+        identities: Vec::new(),
         secret: PrivateKey::new([1; 32]),
         cluster_secret: MacKey::new([3; 32]).into(),
         segment_bytes: SEGMENT,

@@ -489,7 +489,7 @@ fn signed_roster(cx: &Context, bytes: bytes::Bytes) -> Result<Box<Roster>, (Code
     let roster = bytes.and_then(|bytes| Box::<Roster>::from_bytes(bytes).ok());
     let why = "the master key of this cluster has not signed the roster";
     roster
-        .filter(|roster| roster.master == cx.roster().master && roster.is_authentic())
+        .filter(|roster| roster.continues_masters_of(cx.roster()) && roster.is_authentic())
         .ok_or_else(|| (Code::Forged, why.to_owned()))
 }
 
@@ -501,6 +501,10 @@ fn access_goal(cx: &Context, request: AccessRequest) -> Result<Goal, (Code, Stri
             if roster.names_groups() && cx.shards.catalog().members.format < format::FOURTH {
                 let why =
                     "a rule for a group needs data format 4\nnext: `swarmmq upgrade finalize`";
+                return Err((Code::Version, why.to_owned()));
+            }
+            if roster.is_upgraded() && cx.shards.catalog().members.format < format::FOURTH {
+                let why = "key scheme 2 needs data format 4\nnext: `swarmmq upgrade finalize`";
                 return Err((Code::Version, why.to_owned()));
             }
             let initial = |(name, changes): (_, QuotaChanges)| {

@@ -139,7 +139,13 @@ pub struct Welcome {
     pub server_time: WallTime,
     /// What the node cannot serve. Changes follow in frames of their own.
     pub availability: Availability,
+    /// Of both hellos and the TLS session, by each identity key of the node. Only a client that
+    /// announces [`Features::NODE_SIGNATURES`] gets any.
+    pub signatures: Vec<[u8; SIGNATURE_BYTES]>,
 }
+
+/// A node has two identity keys while one replaces the other.
+const NODE_SIGNATURES_MAX: usize = 2;
 
 impl Welcome {
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -148,16 +154,24 @@ impl Welcome {
         out.put_u64(self.publish_window_bytes);
         out.put_u64(self.server_time.0);
         self.availability.put(out);
+        self.signatures.iter().for_each(|signature| out.put_slice(signature));
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
+        let mut welcome = Self {
             proof: reader.array()?,
             publish_window_messages: reader.u32()?,
             publish_window_bytes: reader.u64()?,
             server_time: WallTime(reader.u64()?),
             availability: Availability::read(reader)?,
-        })
+            signatures: Vec::new(),
+        };
+        while reader.remaining() >= SIGNATURE_BYTES
+            && welcome.signatures.len() < NODE_SIGNATURES_MAX
+        {
+            welcome.signatures.push(reader.array()?);
+        }
+        Ok(welcome)
     }
 }
 

@@ -154,8 +154,10 @@ fn the_handshake_matches_the_recorded_bytes() {
         |label: &str| -> [u8; 32] { recorded[label].as_slice().try_into().expect("32 bytes") };
     let (key, admission) =
         (PrivateKey::new(array("private_key")), MacKey::new(array("admission_key")));
-    let (credential, binding) =
-        (Credential { principal: "app".into(), key, admission }, ChannelBinding(array("binding")));
+    let (credential, binding) = (
+        Credential { principal: "app".into(), key, admission, node: None },
+        ChannelBinding(array("binding")),
+    );
     let cluster = ClusterId(u128::from_be_bytes(
         recorded["cluster"].as_slice().try_into().expect("16 bytes"),
     ));

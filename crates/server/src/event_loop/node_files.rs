@@ -102,12 +102,13 @@ impl<'a> NodeFiles<'a> {
         node: &mut Node,
     ) {
         let Some(keys) = self.keyring.poll(now.monotonic, is_requested).cloned() else { return };
+        let identities = keys.identities();
         let NodeKeyring { backup_key, admission_key, peer_secret, .. } = keys;
         let cluster_secret = peer_secret.unwrap_or_else(|| MacKey::new(clock::random()).into());
         peers.set_secret(cluster_secret.clone());
         known_keys::save(&self.config.data, self.keyring.keys());
         record_change(now, "keyring", "previous keys", "reloaded", node);
-        node.handle(now, Input::Keys { backup_key, admission_key, cluster_secret });
+        node.handle(now, Input::Keys { backup_key, admission_key, identities, cluster_secret });
     }
 
     /// The same for the certificates. Returns whether there are new ones.

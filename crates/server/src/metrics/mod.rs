@@ -25,7 +25,7 @@ pub(crate) struct Timings {
     pub(crate) certificates: Numbers,
     /// Number of active keys of each kind, and how often a changed keyring file was accepted and
     /// rejected.
-    pub(crate) keyring: ([(&'static str, usize); 3], (u64, u64)),
+    pub(crate) keyring: ([(&'static str, usize); 4], (u64, u64)),
     /// Failed TLS sessions, by port and reason.
     pub(crate) tls_failures: BTreeMap<(&'static str, &'static str), u64>,
     /// Spans that were exported, and dropped.
@@ -41,7 +41,10 @@ impl Default for Timings {
             connections_shed: 0,
             datagrams_lost: 0,
             certificates: Numbers::default(),
-            keyring: ([("backup_key", 1), ("admission_key", 1), ("peer_secret", 0)], (0, 0)),
+            keyring: (
+                [("backup_key", 1), ("admission_key", 1), ("peer_secret", 0), ("identity_key", 1)],
+                (0, 0),
+            ),
             tls_failures: BTreeMap::new(),
             spans: (0, 0),
         }

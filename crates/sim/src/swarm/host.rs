@@ -158,6 +158,7 @@ impl Host {
             first_roster: keys.nodes.roster().clone().into(),
             backup_key: MacKey::new([6; 32]).into(),
             admission_key: keys.root.admission_key().into(),
+            identities: Vec::new(),
             secret: PrivateKey::new([index as u8 + 1; 32]),
             cluster_secret: MacKey::new([7; 32]).into(),
             segment_bytes: plan.segment_bytes,

@@ -19,9 +19,8 @@ use swarmmq_protocol::{
     principal::{PrincipalName, ROOT},
     time::format_duration,
 };
-use swarmmq_seal::{ClientCertificate, ClientKeyring, Identity, Rotation, Trust};
+use swarmmq_seal::{ClientCertificate, ClientKeyring, Identity, KeyringError, Rotation, Trust};
 use swarmmq_tls::Name;
-use zeroize::Zeroizing;
 
 use super::{groups, listed, no_such_principal};
 use crate::support::{
@@ -30,7 +29,7 @@ use crate::support::{
     master_key::MasterKeyArgs,
     output::{Failure, Outcomes, counted, note, print, print_line},
     random::private_key,
-    roster::{Change, Terms},
+    roster::{self, Change, Terms},
 };
 
 /// Addresses with exposed messages that the text names. JSON has all.
@@ -60,9 +59,12 @@ fn public_key(text: &str) -> Result<PublicKey, &'static str> {
 /// A keyring that is yet to be written.
 pub(super) struct NewKeyring {
     key: PublicKey,
-    has_certificate: bool,
     pub(super) lifts_certificate: bool,
-    text: Zeroizing<String>,
+    /// The operator's keyring, which gives all that is not the principal's own.
+    model: ClientKeyring,
+    name: Option<PrincipalName>,
+    identity: Identity,
+    certificate: Option<ClientCertificate>,
     out: PathBuf,
 }
 
@@ -91,11 +93,38 @@ impl KeyringArgs {
                 (key.public(), Identity::Key(key))
             }
         };
-        let has_certificate = certificate.is_some();
-        let text = own.text_for(name, identity, certificate);
+        own.text_for(name, identity.clone(), certificate.clone()).map_err(unfit)?;
+        Ok(NewKeyring {
+            key,
+            lifts_certificate: false,
+            model: own.clone(),
+            name: name.cloned(),
+            identity,
+            certificate,
+            out: out.to_owned(),
+        })
+    }
+}
+
+pub(super) fn unfit(error: KeyringError) -> Failure {
+    Failure::usage(error.to_string(), "see `swarmmq access --help`")
+}
+
+impl NewKeyring {
+    fn has_certificate(&self) -> bool {
+        self.certificate.is_some()
+    }
+
+    /// Writes it for the next roster of the cluster.
+    async fn write(&self, operator: &Operator, client: &SwarmMq) -> Outcomes<()> {
+        let roster = roster::state(client).await?.roster;
+        let mut model = self.model.clone();
+        if roster.has_scheme_2() {
+            model = model.with_oldest_roster(operator.public_key(), roster.version() + 1);
+        }
         let text =
-            text.map_err(|it| Failure::usage(it.to_string(), "see `swarmmq access --help`"))?;
-        Ok(NewKeyring { key, has_certificate, lifts_certificate: false, text, out: out.to_owned() })
+            model.text_for(self.name.as_ref(), self.identity.clone(), self.certificate.clone());
+        keyrings::write(&self.out, text.map_err(unfit)?.as_bytes())
     }
 }
 
@@ -172,7 +201,7 @@ impl Edit {
                 let member = Member::new(keyring.key, rules.clone());
                 members.insert(
                     name.into(),
-                    Member { needs_certificate: keyring.has_certificate, ..member },
+                    Member { needs_certificate: keyring.has_certificate(), ..member },
                 );
             }
             (Self::Add(..), Some(_)) => {
@@ -186,7 +215,7 @@ impl Edit {
             (Self::Deny(_, given), Some(member)) => deny(name, &mut member.rules, given)?,
             (Self::Rotate(_, Some(keyring), overlap), Some(member)) => {
                 if member.needs_certificate
-                    && !keyring.has_certificate
+                    && !keyring.has_certificate()
                     && !keyring.lifts_certificate
                 {
                     let message = format!("{name} must show a certificate; nothing was changed");
@@ -211,7 +240,7 @@ impl Edit {
                     ));
                 }
                 member.previous_key = (!overlap.is_zero()).then_some(member.key);
-                (member.key, member.needs_certificate) = (keyring.key, keyring.has_certificate);
+                (member.key, member.needs_certificate) = (keyring.key, keyring.has_certificate());
             }
             (Self::Remove(_), Some(_)) => _ = members.remove(name),
             (Self::Rotate(_, None, _) | Self::RotateAll, Some(_)) => {}
@@ -228,7 +257,8 @@ impl Edit {
     ) -> Outcomes<u8> {
         let options = target.options(CONNECT_TIME_MAX)?;
         let operator = master.load(&options.keyring).await?;
-        let client = target.connect_with(operator.as_root(options)).await?;
+        let client =
+            operator.connect(options, async |options| target.connect_with(options).await).await?;
         self.carry_out(&operator, &client, as_json).await?;
         client.close().await;
         Ok(0)
@@ -246,7 +276,9 @@ impl Edit {
             _ => None,
         };
         // First, so that no principal exists without its keyring.
-        self.keyring().iter().try_for_each(|it| keyrings::write(&it.out, it.text.as_bytes()))?;
+        if let Some(keyring) = self.keyring() {
+            keyring.write(operator, client).await?;
+        }
         let change = operator.change(client, &self.terms(), |members| self.apply(members)).await;
         let change = change.map_err(|failure| self.abandon(failure))?;
         let owes_rotation = change.new.contents.edition.owes_rotation();
@@ -341,12 +373,7 @@ impl Edit {
         lines: &mut Vec<String>,
     ) {
         lines.push(format!("new keys for what these send: {}", change.rotated().join(", ")));
-        match change.confirmations(client).await {
-            Ok(all) => lines.push(confirmations(change, &all, result)),
-            Err(it) => {
-                note(format!("warning: producers may still use the old keys: {}", it.message))
-            }
-        }
+        lines.extend(await_confirmations(client, change, result).await);
         let Some(name) = self.name() else { return };
         if change.rotated().contains(&name) {
             lines.push(format!(
@@ -374,6 +401,22 @@ impl Edit {
             lines.extend(
                 (exposed.len() > ADDRESSES_SHOWN_MAX).then(|| "  and more: see --json".into()),
             );
+        }
+    }
+}
+
+/// Waits until producers seal with the keys of `change`, and says which do. The change is made, so
+/// a failure is only a warning.
+pub(super) async fn await_confirmations(
+    client: &SwarmMq,
+    change: &Change,
+    result: &mut Value,
+) -> Option<String> {
+    match change.confirmations(client).await {
+        Ok(all) => Some(confirmations(change, &all, result)),
+        Err(failure) => {
+            note(format!("warning: producers may still use the old keys: {}", failure.message));
+            None
         }
     }
 }

@@ -2,6 +2,8 @@
 
 mod change;
 mod groups;
+mod replace_master_key;
+mod upgrade;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -20,7 +22,11 @@ use swarmmq_protocol::{
     principal::{PrincipalName, ROOT},
 };
 
-use self::change::{Edit, KeyringArgs};
+use self::{
+    change::{Edit, KeyringArgs},
+    replace_master_key::ReplaceArgs,
+    upgrade::UpgradeArgs,
+};
 use crate::support::{
     consent::Consent,
     definitions::StepContext,
@@ -129,6 +135,10 @@ enum AccessCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Replace the master key while everything runs; stored messages stay readable
+    ReplaceMasterKey(ReplaceArgs),
+    /// Give a cluster of release 0.2.0 key scheme 2, which locks out the clients of that release
+    Upgrade(UpgradeArgs),
     /// List principals
     Ls,
     /// List the key epochs: the current one of each sender, and those that messages may still need
@@ -179,6 +189,12 @@ pub(crate) async fn run(args: &AccessArgs, target: &Target, as_json: bool) -> Ou
             let enabled = matches!(args.command, AccessCommand::Enable { .. });
             let request = AccessRequest::Enable { name: principal(name)?, enabled };
             return connect_and_change(target, name, AdminRequest::Access(request), as_json).await;
+        }
+        AccessCommand::ReplaceMasterKey(replace) => {
+            return replace.run(&args.master_key, target, as_json).await;
+        }
+        AccessCommand::Upgrade(upgrade) => {
+            return upgrade.run(&args.master_key, target, as_json).await;
         }
         AccessCommand::Ls | AccessCommand::Keys | AccessCommand::Show { .. } => {
             return inspect(&args.command, target, as_json).await;
@@ -284,7 +300,9 @@ async fn show_epochs(client: &SwarmMq, as_json: bool) -> Outcomes<()> {
         let epochs = roster.epochs().map(|(id, epoch)| {
             json!({"id": id.to_string(), "sender": epoch.sender, "current": epoch.is_current})
         });
-        print(&json!({"roster": roster.version(), "epochs": Vec::from_iter(epochs)}));
+        let scheme = if roster.has_scheme_2() { 2 } else { 1 };
+        let epochs = Vec::from_iter(epochs);
+        print(&json!({"roster": roster.version(), "key_scheme": scheme, "epochs": epochs}));
         return Ok(());
     }
     let rows = roster.epochs().map(|(id, epoch)| {

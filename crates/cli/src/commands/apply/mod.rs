@@ -234,7 +234,10 @@ async fn connect_as_master(args: &ApplyArgs, target: &Target) -> Outcomes<Master
     let options = target.options(CONNECT_TIME_MAX)?;
     let keyring = options.keyring.clone();
     let operator = args.master_key.load(&keyring).await?;
-    let client = target.connect_with(operator.as_root(options)).await.map_err(unchanged)?;
+    let client = operator
+        .connect(options, async |options| target.connect_with(options).await)
+        .await
+        .map_err(unchanged)?;
     Ok(MasterConnection { operator, client, keyring })
 }
 

@@ -10,9 +10,9 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use swarmmq_seal::{NodeKey, NodeKeyring, StepError};
 
-use super::Edit;
 use crate::support::{
     consent::Consent,
+    keyring_edit::Edit,
     keyrings::load_for_nodes,
     output::{Failure, Outcomes, note, print, table},
     random::random,
@@ -27,6 +27,8 @@ pub(crate) enum Which {
     AdmissionKey,
     /// Secret with which nodes authenticate each other and their gossip datagrams
     PeerSecret,
+    /// Key with which nodes prove to clients that they are nodes
+    IdentityKey,
 }
 
 impl Which {
@@ -35,6 +37,7 @@ impl Which {
             Self::BackupKey => NodeKey::BackupKey,
             Self::AdmissionKey => NodeKey::AdmissionKey,
             Self::PeerSecret => NodeKey::PeerSecret,
+            Self::IdentityKey => NodeKey::IdentityKey,
         }
     }
 }
@@ -85,7 +88,7 @@ pub(crate) fn run(command: &NodeKeysCommand, as_json: bool) -> Outcomes<u8> {
                 Which::PeerSecret => {
                     "copy the file to every node, then run `swarmmq keys node retire`"
                 }
-                Which::AdmissionKey => {
+                Which::AdmissionKey | Which::IdentityKey => {
                     "copy the file to every node, update every client keyring with `swarmmq keys sync`, then run `swarmmq keys node retire`"
                 }
                 Which::BackupKey => {
