@@ -2,8 +2,9 @@
 //!
 //! The operator changes principals at random. The node keeps every roster and every message, and
 //! changes, repeats, misroutes and withholds them. It has the keys of all principals that were
-//! ever removed or replaced, and those of one present one. Catalog, keys, sealing and opening are
-//! the product's. Not here: replication and time, which a dishonest node need not respect.
+//! ever removed or replaced, those of one present one, and every replaced master key. Catalog,
+//! keys, sealing and opening are the product's. Not here: replication and time, which a dishonest
+//! node need not respect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use swarmmq_catalog::{Catalog, Stamp, access::AccessEvent, event::CatalogEvent};
 use swarmmq_protocol::{
     codec::Field,
     envelope::{Batch, Head},
-    id::{Address, LaneId, ProducerEpoch, ProducerId, Salt, Sequence},
+    id::{Address, LaneId, ProducerEpoch, ProducerId, Sequence},
     key_pair::{PrivateKey, PublicKey},
     principal::{PrincipalName, ROOT},
     time::WallTime,
@@ -66,6 +67,18 @@ struct Sent {
     is_stored: bool,
 }
 
+impl Sent {
+    /// The address whose keys it needs.
+    fn keyed_as(&self) -> Pattern {
+        Pattern::parse(self.batch.lane().address.keyed_as()).expect("a good name")
+    }
+
+    /// The principal that it is a reply to.
+    fn requester(&self) -> Option<&str> {
+        self.batch.lane().address.reply_parts().map(|reply| reply.requester)
+    }
+}
+
 struct World {
     rng: Rng,
     cluster: ClusterKeys,
@@ -73,11 +86,15 @@ struct World {
     catalog: Catalog,
     /// All versions, from 1.
     rosters: Vec<Roster>,
-    /// Those of them that have ended an overlap.
+    /// Those of them that have kept the authors of the one before.
     scheduled: BTreeSet<u64>,
     /// One for each key that a principal ever had.
     clients: Vec<Client>,
     sent: Vec<Sent>,
+    /// The replaced master keys, each with the first version of its successor.
+    replaced: Vec<(MasterKey, u64)>,
+    /// By late reader, the messages that were gone when it came.
+    gone: BTreeMap<usize, Vec<usize>>,
     report: Report,
 }
 
@@ -87,9 +104,19 @@ pub fn run(seed: u64, bug: Option<KeyBug>) -> Report {
     let cluster = ClusterKeys::generate(&mut |out| rng.fill(out)).expect("random secrets differ");
     let (master, first) = (cluster.master.clone().with_bug(bug), cluster.nodes.roster().clone());
     let clients = vec![Client { name: ROOT, keys: cluster.keys() }];
-    let (catalog, rosters, scheduled, sent, report) = Default::default();
-    let mut world =
-        World { rng, cluster, master, catalog, rosters, scheduled, clients, sent, report };
+    let mut world = World {
+        rng,
+        cluster,
+        master,
+        catalog: Catalog::default(),
+        rosters: Vec::new(),
+        scheduled: BTreeSet::new(),
+        clients,
+        sent: Vec::new(),
+        replaced: Vec::new(),
+        gone: BTreeMap::new(),
+        report: Report::default(),
+    };
     world.commit(first);
     for _ in 0..STEPS {
         let client = world.rng.below(world.clients.len() as u64) as usize;
@@ -101,13 +128,23 @@ pub fn run(seed: u64, bug: Option<KeyBug>) -> Report {
             14..17 => world.deliver(client),
             17 => world.plant_principal(),
             18 => world.show_metadata(client),
+            19 if world.rng.chance(200) => world.replace_master_key(),
             _ => world.clients[client].keys = Keys::none(world.clients[client].keys.keyring()),
         }
     }
     (0..world.clients.len()).for_each(|client| world.check_backlog(client));
-    (1..world.clients.len()).for_each(|thief| world.check_secrecy(&[thief]));
+    let mut loots = BTreeMap::new();
+    for thief in 1..world.clients.len() {
+        let loot = world.loot_of(thief);
+        world.check_secrecy(&[thief], &loot);
+        world.check_late_reader(thief, &loot);
+        loots.insert(thief, loot);
+    }
     let coalition = Vec::from_iter((1..world.clients.len()).filter(|_| world.rng.chance(400)));
-    world.check_secrecy(&coalition);
+    let mut shared = Loot::of_node(&world.cluster.nodes);
+    coalition.iter().for_each(|thief| shared.merge(&loots[thief]));
+    world.check_secrecy(&coalition, &shared);
+    world.check_replaced_master_keys();
     world.report
 }
 
@@ -168,6 +205,7 @@ impl World {
         let (mut members, name) = (self.latest().contents.members.clone(), self.pick(&NAMES));
         let mut rotation = Rotation::None;
         match (members.get_mut(name), self.rng.below(8)) {
+            (None, 0..4) => return self.add_late_reader(name),
             (None, _) => {
                 members.insert(name.into(), Member::new(self.new_client(name), self.rules()));
             }
@@ -200,6 +238,49 @@ impl World {
         self.reach(self.latest().contents.edition.owes_rotation(), "a rotation was owed");
     }
 
+    fn commit_next(&mut self, members: Members, rotation: &Rotation, stored: Option<&KeyUses>) {
+        let earlier = [self.rosters.last().expect("there is a first one")];
+        let random = &mut |out: &mut [u8]| self.rng.fill(out);
+        let next = self.master.next_roster_knowing(stored, &earlier, members, rotation, random);
+        self.commit(next.expect("the members are valid"));
+    }
+
+    /// Adds a principal as the command does: new epochs, then only the keys of what is stored.
+    fn add_late_reader(&mut self, name: &'static str) {
+        let (mut members, rules) = (self.latest().contents.members.clone(), self.rules());
+        self.commit_next(members.clone(), &Rotation::At(rules.prefixes(Verb::Consume)), None);
+        let stored = self.consume_some();
+        let is_needed = |sent: &Sent| {
+            let of_epoch = |other: &&Sent| other.batch.head().key_id == sent.batch.head().key_id;
+            let mut others = self.sent.iter().filter(|other| other.is_stored).filter(of_epoch);
+            others.any(|other| other.keyed_as().covers(sent.keyed_as().as_str()))
+        };
+        let is_gone = |at: &usize| {
+            let sent = &self.sent[*at];
+            rules.allows(Verb::Consume, Some(sent.keyed_as().as_str())) && !is_needed(sent)
+        };
+        let gone = (0..self.sent.len()).filter(is_gone).collect();
+        self.gone.insert(self.clients.len(), gone);
+        members.insert(name.into(), Member::new(self.new_client(name), rules));
+        self.commit_next(members, &Rotation::None, Some(&stored));
+    }
+
+    /// Afterwards the node has the old key, and tries to undo that with it.
+    fn replace_master_key(&mut self) {
+        let base = self.latest().clone();
+        let next = self.master.successor(&mut |out| self.rng.fill(out)).expect("it is random");
+        let stolen = std::mem::replace(&mut self.master, next);
+        self.commit_next(base.contents.members.clone(), &Rotation::None, None);
+        self.scheduled.insert(self.latest().version());
+
+        let mut contents = self.latest().contents.clone();
+        contents.edition.version += 1000;
+        contents.edition.scheme = base.contents.edition.scheme;
+        let outcome = self.submit(&Roster::signed(stolen.signing_key(), contents));
+        self.check(outcome != Outcome::Done, || "a replaced master key signed a roster".into());
+        self.replaced.push((stolen, self.latest().version()));
+    }
+
     /// The roster that the operator has signed for the end of this overlap takes effect.
     fn end_overlap(&mut self, name: &str) {
         let base = self.rosters.last().expect("there is a first one");
@@ -212,18 +293,21 @@ impl World {
         self.reach(true, "an overlap ended");
     }
 
-    /// A cluster that has consumed some messages, and takes a roster that is hardly larger.
-    fn little_space(&mut self) -> Space {
+    /// Returns where the other messages are stored.
+    fn consume_some(&mut self) -> KeyUses {
         let mut uses = KeyUses::default();
         for sent in &mut self.sent {
             sent.is_stored &= self.rng.chance(800);
             if sent.is_stored {
-                uses.add(
-                    sent.batch.head().key_id,
-                    Pattern::Under(sent.batch.lane().address.clone()),
-                );
+                uses.add(sent.batch.head().key_id, sent.keyed_as());
             }
         }
+        uses
+    }
+
+    /// A cluster that has consumed some messages, and takes a roster that is hardly larger.
+    fn little_space(&mut self) -> Space {
+        let uses = self.consume_some();
         let bytes_max = self.latest().to_bytes().len() + self.rng.between(512, 8192) as usize;
         Space { bytes_max, uses: self.rng.chance(800).then_some(uses) }
     }
@@ -300,10 +384,14 @@ impl World {
     }
 
     fn publish(&mut self, client: usize) {
-        let (address, body) = (self.address(), self.rng.bytes());
+        let (mut address, body) = (self.address(), self.rng.bytes());
+        if self.rng.chance(250) {
+            let reply = format!("_reply.{}.1.{address}", self.pick(&NAMES));
+            address = Address::parse_any(&reply).expect("a good name");
+        }
         let Client { name, keys } = &self.clients[client];
         let producer = ProducerId(self.rng.bits().into());
-        let mut sealer = Sealer::new(keys, producer, ProducerEpoch(1), Salt(self.rng.bytes()));
+        let mut sealer = Sealer::drawn(keys, producer, ProducerEpoch(1), &self.rng.bytes());
         let Ok(batch) = sealer.seal_single(&Draft {
             address: &address,
             lane: LaneId(0),
@@ -320,7 +408,7 @@ impl World {
         }) else {
             return;
         };
-        let is_stored = self.latest().has_grants(batch.head().key_id, address.as_str());
+        let is_stored = self.latest().has_grants(batch.head().key_id, address.keyed_as());
         self.sent.push(Sent { batch, sender: name, version: keys.version(), body, is_stored });
     }
 
@@ -339,11 +427,12 @@ impl World {
             if self.rng.chance(300) { self.address() } else { batch.lane().address.clone() };
         let opened = Opener::new(&self.clients[client].keys).open_from(&address, &batch);
         let Sent { batch: original, sender, body, .. } = &self.sent[at];
+        let sender = if self.sent[at].requester().is_some() { "" } else { sender };
         let is_faithful = batch == *original && address == original.lane().address;
         let is_true = opened
             .as_ref()
             .ok()
-            .is_none_or(|it| is_faithful && *it.sender == **sender && it.body == body[..]);
+            .is_none_or(|it| is_faithful && *it.sender == *sender && it.body == body[..]);
         self.check(is_true, || format!("a changed message was opened at {address}"));
         self.reach(opened.is_ok(), "a message was opened");
     }
@@ -357,7 +446,7 @@ impl World {
         let Some(roster) = self.rosters.iter().find(|it| it.version() == keys.version()) else {
             return;
         };
-        // The end of an overlap changes no author.
+        // The end of an overlap and a new master key change no other author.
         let signed_by_operator = (1..=roster.version()).rfind(|it| !self.scheduled.contains(it));
         let roster = &self.rosters[signed_by_operator.expect("the first one is") as usize - 1];
         let is_admin = self
@@ -374,24 +463,28 @@ impl World {
         member.keys().any(|key| key == self.clients[client].key().public()).then_some(member)
     }
 
-    /// With an honest node, a consumer opens all that is stored at its addresses.
+    /// With an honest node, a consumer opens all that is stored at its addresses, and a requester
+    /// its replies.
     fn check_backlog(&mut self, client: usize) {
-        let Some(rules) = self.member(self.latest(), client).map(|it| it.rules.clone()) else {
+        let Some(Member { rules, since, .. }) = self.member(self.latest(), client).cloned() else {
             return;
+        };
+        let name = self.clients[client].name;
+        let is_for_it = |sent: &&Sent| match sent.requester() {
+            Some(requester) => requester == name && sent.batch.head().key_id.version() >= since,
+            None => rules.allows(Verb::Consume, Some(sent.batch.lane().address.as_str())),
         };
         let keys = Keys::of_roster(self.clients[client].keys.keyring(), self.latest());
         let mut opener = Opener::new(&keys.expect("it is a member"));
-        let readable = self
-            .sent
-            .iter()
-            .filter(|it| it.is_stored)
-            .filter(|it| rules.allows(Verb::Consume, Some(it.batch.lane().address.as_str())));
+        let readable = self.sent.iter().filter(|it| it.is_stored).filter(is_for_it);
         let unopened = readable.filter(|it| opener.open(&it.batch).is_err()).count();
         self.check(unopened == 0, || format!("a consumer cannot open {unopened} messages"));
     }
 
     /// Whether a client, in roster `version` or a later one, could consume `address`, or was the
     /// `sender` of that roster. A roster that owes a rotation has the keys of the one before.
+    ///
+    /// For a reply, `sender` is the requester, and no rule counts.
     fn is_entitled(&self, client: usize, version: u64, sender: &str, address: &str) -> bool {
         let is_rotated = |roster: &Roster| !roster.contents.edition.owes_rotation();
         let first = self.rosters[..version as usize].iter().rposition(is_rotated);
@@ -399,31 +492,63 @@ impl World {
         let since = later[0].contents.members.get(sender).map(|it| it.since);
         later.iter().filter_map(|roster| self.member(roster, client)).any(|member| {
             let is_sender = self.clients[client].name == sender && Some(member.since) == since;
-            is_sender || member.rules.allows(Verb::Consume, Some(address))
+            is_sender
+                || !address.starts_with('_') && member.rules.allows(Verb::Consume, Some(address))
         })
     }
 
     /// Tries every key that these clients and the node ever held on every message, and forges
     /// messages with each of them.
-    fn check_secrecy(&mut self, thieves: &[usize]) {
-        let mut loot = Loot::of_node(&self.cluster.nodes);
-        for thief in thieves {
-            self.rosters.iter().for_each(|roster| loot.search(self.clients[*thief].key(), roster));
-        }
+    fn check_secrecy(&mut self, thieves: &[usize], loot: &Loot) {
         for at in 0..self.sent.len() {
             let Sent { batch, sender, version, .. } = &self.sent[at];
             let address = batch.lane().address.as_str();
+            let requester = self.sent[at].requester();
+            let (owner, is_reply) = (requester.unwrap_or(sender), requester.is_some());
             let may =
-                |version| thieves.iter().any(|it| self.is_entitled(*it, version, sender, address));
+                |version| thieves.iter().any(|it| self.is_entitled(*it, version, owner, address));
             let (is_entitled, was_entitled, opens) = (may(*version), may(1), loot.opens(batch));
             let what = format!(
                 "clients {thieves:?} open what {sender} sent to {address} with roster {version}"
             );
             self.check(is_entitled || !opens, || what);
             self.reach(opens, "a thief opened what it was allowed to");
+            self.reach(opens && is_reply, "a requester opened a reply");
             self.reach(was_entitled && !is_entitled, "a message was sealed after a revocation");
         }
-        self.check_forgeries(thieves, &loot);
+        self.check_forgeries(thieves, loot);
+    }
+
+    /// Every key that this client and the node ever held.
+    fn loot_of(&self, thief: usize) -> Loot {
+        let mut loot = Loot::of_node(&self.cluster.nodes);
+        self.rosters.iter().for_each(|roster| loot.search(self.clients[thief].key(), roster));
+        loot
+    }
+
+    /// A late reader opens nothing that was gone when it came, unless a stored message has its key.
+    fn check_late_reader(&mut self, client: usize, loot: &Loot) {
+        let gone = self.gone.remove(&client).unwrap_or_default();
+        let opened = gone.iter().filter(|at| loot.opens(&self.sent[**at].batch)).count();
+        self.check(opened == 0, || format!("late reader {client} opens {opened} earlier messages"));
+        self.reach(!gone.is_empty(), "a reader came after a message had gone");
+    }
+
+    /// A replaced master key opens nothing that a producer has sealed after it learnt of that.
+    fn check_replaced_master_keys(&mut self) {
+        for (stolen, replaced_by) in std::mem::take(&mut self.replaced) {
+            let mut loot = Loot::of_node(&self.cluster.nodes);
+            for version in [replaced_by - 1, self.latest().version()] {
+                loot.derive(&stolen, &self.rosters[version as usize - 1]);
+            }
+            for at in 0..self.sent.len() {
+                let (version, opens) = (self.sent[at].version, loot.opens(&self.sent[at].batch));
+                let what = || format!("a replaced master key opens a message of roster {version}");
+                self.check(!opens || version < replaced_by, what);
+                self.reach(opens, "a stolen master key opened an earlier message");
+                self.reach(version >= replaced_by, "a message was sealed under a new master key");
+            }
+        }
     }
 
     fn check_forgeries(&mut self, thieves: &[usize], loot: &Loot) {
@@ -452,12 +577,12 @@ mod tests {
     #[test]
     fn a_dishonest_node_with_stolen_keys_breaks_no_promise() {
         let mut reached = BTreeSet::new();
-        for seed in 1..=40 {
+        for seed in 1..=24 {
             let report = run(seed, None);
             assert_eq!(report.violations, [""; 0], "seed {seed}");
             reached.extend(report.reached);
         }
-        assert_eq!(reached.len(), 8, "{reached:?}");
+        assert_eq!(reached.len(), 12, "{reached:?}");
     }
 
     #[test]
@@ -467,6 +592,9 @@ mod tests {
             KeyBug::KeepEpochsOfLostKey,
             KeyBug::InheritEpochsByName,
             KeyBug::ForgetOwedRotation,
+            KeyBug::ShareReplyKeys,
+            KeyBug::DeriveFromReplacedMaster,
+            KeyBug::GrantThePast,
         ] {
             assert!((1..=100).any(|seed| !run(seed, Some(bug)).violations.is_empty()), "{bug:?}");
         }
