@@ -29,7 +29,8 @@ old access add till --allow use:shop --out till.keyring
 for body in settled dead half; do old send shop.orders "$body" --key k; done
 old recv shop.orders --group mail -n 2
 old recv shop.orders --group billing -n 1
-old recv shop.orders --group billing -n 1 --exec 'exit 1'
+expect "a job that fails" 1 "$(old recv shop.orders --group billing -n 1 --exec false --json |
+  jq 'select(.attempt) | .exit_code')"
 old recv shop.orders --group billing -n 1
 old send shop.orders urgent --priority high --ttl 2h --header colour=red
 old send shop.orders later --delay 1h
