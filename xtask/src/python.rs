@@ -29,6 +29,7 @@ const RABBITMQ: &str = "rabbitmq-server=4.2";
 
 /// Scripts outside the package that have its lints.
 const CRON_SCRIPT: &str = "../../xtask/src/cron/judge.py";
+const TRANSFER_SCRIPT: &str = "../../bench/transfer.py";
 const BUCKET: &str = "../cli/tests/real_nodes/bucket.py";
 const SHORT_TESTS: &str =
     "tests/test_kombu.py tests/test_celery.py::test_the_program_of_the_guide_runs";
@@ -131,10 +132,11 @@ fn lint(tools: &Path) -> Result<(), String> {
     }
     let python = |words: &str| execute(python_of(tools).args(words.split(' ')));
     for verb in ["format --check", "check"] {
-        python(&format!("-m ruff {verb} --config pyproject.toml . {CRON_SCRIPT} {BUCKET}"))?;
+        let files = [".", CRON_SCRIPT, TRANSFER_SCRIPT, BUCKET].join(" ");
+        python(&format!("-m ruff {verb} --config pyproject.toml {files}"))?;
     }
     python("-m mypy .")?;
-    python(&format!("-m mypy {CRON_SCRIPT}"))?;
+    python(&format!("-m mypy {CRON_SCRIPT} {TRANSFER_SCRIPT}"))?;
     python("judge/accepted.py")?;
     // Elsewhere, so that it imports the installed package.
     let stubtest = ["-m", "mypy.stubtest", "swarmmq._native"];
