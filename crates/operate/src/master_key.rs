@@ -10,7 +10,7 @@ use std::{
 };
 
 use swarmmq_admin::roster::Roster;
-use swarmmq_client::{Options, SwarmMq};
+use swarmmq_client::{Code, Options, SwarmMq};
 use swarmmq_protocol::{key_pair::PublicKey, principal::is_root, time::format_duration};
 use swarmmq_seal::{ClientKeyring, MasterKey};
 use swarmmq_text::{CONFIGURATION_BYTES_MAX, KEY_BYTES_MAX};
@@ -57,15 +57,7 @@ pub struct Operator {
 impl MasterKeySource {
     /// Loads the master key of the cluster of `keyring`, which was read from a file.
     pub async fn load(&self, keyring: &ClientKeyring) -> Outcomes<Operator> {
-        let (file, command) = match (&self.file, &self.command) {
-            (None, None) => (
-                env::var_os("SWARMMQ_MASTER_KEY_FILE").map(PathBuf::from),
-                env::var("SWARMMQ_MASTER_KEY_COMMAND").ok(),
-            ),
-            (file, command) => (file.clone(), command.clone()),
-        };
-        let beside = || keyring.source().expect("it has a file").with_file_name(KEY_FILE);
-        let file = file.unwrap_or_else(beside);
+        let (file, command) = self.resolve(keyring);
         let key_file = command.is_none().then(|| file.clone());
         let key = match (LOADED.get(), command) {
             (Some(key), _) => key.clone(),
@@ -80,6 +72,45 @@ impl MasterKeySource {
         LOADED.get_or_init(|| operator.key.clone());
         Ok(operator)
     }
+
+    /// The key that an interrupted replacement has written to `out`, or else beside the master key.
+    /// Only the cluster can tell whether it is in force.
+    pub fn load_successor(
+        &self,
+        keyring: &ClientKeyring,
+        out: Option<&Path>,
+    ) -> Outcomes<Option<Operator>> {
+        let (file, _) = self.resolve(keyring);
+        let written = out.map_or_else(|| successor_file(&file), Path::to_owned);
+        if !written.exists() {
+            return Ok(None);
+        }
+        let (key, roster_file) = (read(&written)?, file.with_file_name(ROSTER_FILE));
+        Ok(Some(Operator { key, roster_file, key_file: Some(written), keyring: keyring.clone() }))
+    }
+
+    /// The file with the key, and the command that takes its place.
+    fn resolve(&self, keyring: &ClientKeyring) -> (PathBuf, Option<String>) {
+        let (file, command) = match (&self.file, &self.command) {
+            (None, None) => (
+                env::var_os("SWARMMQ_MASTER_KEY_FILE").map(PathBuf::from),
+                env::var("SWARMMQ_MASTER_KEY_COMMAND").ok(),
+            ),
+            (file, command) => (file.clone(), command.clone()),
+        };
+        let beside = || keyring.source().expect("it has a file").with_file_name(KEY_FILE);
+        (file.unwrap_or_else(beside), command)
+    }
+}
+
+/// Where the key that replaces the one in `file` waits until it is in force.
+pub fn successor_file(file: &Path) -> PathBuf {
+    file.with_added_extension("new")
+}
+
+/// Whether a node has refused the key of a connection.
+pub fn is_wrong_key(failure: &Failure) -> bool {
+    [Code::Unauthenticated, Code::Throttled].iter().any(|code| failure.code == code.text())
 }
 
 fn failure(what: impl std::fmt::Display) -> Failure {
@@ -185,17 +216,17 @@ impl Operator {
             options
         };
         let refusal = match connect(with(&self.key)).await {
-            Err(failure) if failure.code == "unauthenticated" => failure,
+            Err(failure) if is_wrong_key(&failure) => failure,
             result => return result,
         };
         let replaced = self.remembered()?.map(|roster| self.key.replaced_keys(&roster));
         for key in replaced.unwrap_or_default() {
             match connect(with(&key)).await {
-                Err(failure) if failure.code == "unauthenticated" => {}
+                Err(failure) if is_wrong_key(&failure) => {}
                 result => return result,
             }
         }
-        let hint = "use the latest master key of this cluster, and a keyring with its present admission key and node_public_key";
+        let hint = "use the latest master key of this cluster with the latest master.roster beside it, and a keyring with its present admission key and node_public_key";
         Err(Failure { hint: hint.to_owned(), ..refusal })
     }
 

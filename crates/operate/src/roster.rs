@@ -355,7 +355,7 @@ impl Operator {
             if has_others || !keeps_master {
                 prefixes.push(Pattern::All);
             }
-            for (address, response) in for_addresses(client, &prefixes, false, get).await? {
+            for (address, response) in for_addresses(client, &prefixes, get).await? {
                 let Some(AdminResponse::Metadata(Metadata { version, content })) = response else {
                     return Err(unexpected());
                 };
@@ -484,7 +484,13 @@ impl Change {
         let count = |client: SwarmMq, address: Address| async move {
             client.address_info(address.as_str()).await.map(|info| info.messages)
         };
-        let mut all = for_addresses(client, &prefixes, true, count).await?;
+        let count_letters = |client: SwarmMq, address: Address| async move {
+            let Some(letters) = address.dead_letter() else { return Ok(0) };
+            count(client, letters).await
+        };
+        let mut all = for_addresses(client, &prefixes, count).await?;
+        let letters = for_addresses(client, &prefixes, count_letters).await?.into_iter();
+        all.extend(letters.filter_map(|(address, count)| Some((address.dead_letter()?, count))));
         all.retain(|address, messages| *messages > 0 && !keeps(address.as_str()));
         Ok(all)
     }
@@ -527,17 +533,16 @@ impl Change {
     }
 }
 
-/// The result of `request` for each address below one of the `prefixes`.
+/// The result of `request` for each address below one of the `prefixes`, without dead-letter
+/// queues.
 async fn for_addresses<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
     client: &SwarmMq,
     prefixes: &[Pattern],
-    with_dead_letters: bool,
     request: impl Fn(SwarmMq, Address) -> F,
 ) -> Outcomes<BTreeMap<Address, T>> {
     let listed = if prefixes.is_empty() { Vec::new() } else { client.list_addresses().await? };
     let mut addresses = listed.into_iter().map(|(address, _)| address).filter(|address| {
-        prefixes.iter().any(|prefix| prefix.covers(address.as_str()))
-            && (with_dead_letters || !address.is_dead_letter())
+        prefixes.iter().any(|prefix| prefix.covers(address.as_str())) && !address.is_dead_letter()
     });
     let (mut running, mut results) = (JoinSet::new(), BTreeMap::new());
     loop {

@@ -306,7 +306,7 @@ impl Status {
             self.scrubbers.iter().for_each(|all| self.show_scrubbers(all));
             if self.key_scheme == Some(1) {
                 print_line(
-                    "key scheme 1: readers of requests can open replies, and new readers get earlier keys\n  next: when nothing of release 0.2.0 is left, `swarmmq upgrade finalize` and `swarmmq access upgrade`",
+                    "key scheme 1: readers of requests can open replies, and new readers get earlier keys\n  next: when nothing of release 0.2.0 is left and the upgrade is finalized, `swarmmq access upgrade`",
                 );
             }
             if self.open_join == Some(true) {

@@ -26,11 +26,14 @@ pub(crate) struct MasterKeyArgs {
 impl MasterKeyArgs {
     /// Loads the master key of the cluster of `keyring`, which was read from a file.
     pub(crate) async fn load(&self, keyring: &ClientKeyring) -> Outcomes<Operator> {
-        let source = MasterKeySource {
+        self.source().load(keyring).await
+    }
+
+    pub(crate) fn source(&self) -> MasterKeySource {
+        MasterKeySource {
             file: self.master_key_file.clone(),
             command: self.master_key_command.clone(),
             timeout: self.master_key_timeout,
-        };
-        source.load(keyring).await
+        }
     }
 }

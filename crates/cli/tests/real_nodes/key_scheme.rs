@@ -11,7 +11,7 @@ use swarmmq_seal::{MasterKey, Rotation};
 
 use crate::{
     attacker::keyring,
-    cluster::{Dev, column, errors, fails_as_json, last, ok, until},
+    cluster::{Dev, column, fails_as_json, last, ok, until},
     keys::{add, json, opened_by, opened_with, run},
 };
 
@@ -123,6 +123,8 @@ fn a_new_reader_gets_the_keys_of_stored_messages_and_of_dead_letters_and_no_othe
     let expected = [("shop.dead", true), ("shop.gone", false), ("shop.kept", true)];
     assert_eq!(opened_by(&dev, "reader"), verdicts(&expected));
     assert_eq!(json(&dev, "recv shop.dead.dlq --peek --keyring reader")["body"], "body");
+    let exposed = json(&dev, "access remove reader --yes")["exposed"].to_string();
+    assert!(exposed.contains("shop.dead.dlq") && exposed.contains("shop.kept"), "{exposed}");
 }
 
 #[test]
@@ -186,10 +188,12 @@ fn after_a_theft_of_the_master_key_keyrings_are_handed_out_and_the_thief_loses_a
     json(&dev, "address create load");
     let (old, mut load) = (master_key(&dev), dev.load("--address load --size 64 --rate 500"));
 
-    let replaced = run(&dev, "access replace-master-key --stolen --keyrings new");
+    let replace = "access replace-master-key --stolen --keyrings new";
+    let unconfirmed = run(&dev, replace);
+    json(&dev, &format!("{replace} --yes"));
 
-    ok(&replaced);
-    assert!(errors(&replaced).contains("eve was not added on this machine"));
+    assert_eq!(last(&unconfirmed)["error"]["code"], "not_confirmed");
+    assert!(last(&unconfirmed).to_string().contains("remove eve"));
     load.wait_progress();
     load.finish();
     for refused in
@@ -210,6 +214,48 @@ fn after_a_theft_of_the_master_key_keyrings_are_handed_out_and_the_thief_loses_a
     });
     opened.retain(|(address, _)| address.starts_with("shop"));
     assert_eq!(opened, verdicts(&[("shop.after", false), ("shop.before", true)]));
+}
+
+#[test]
+fn a_replacement_that_was_interrupted_is_completed_by_the_same_command() {
+    let dev = Dev::up();
+    json(&dev, "send shop known");
+    let file = |name: &str| dev.directory().join(name);
+    // Interrupted before the cluster has heard of the key.
+    fs::write(file("master.key.new"), "12".repeat(32)).unwrap();
+    json(&dev, "access replace-master-key");
+    // Interrupted just after that.
+    let before = ["master.key", "master.roster", "client.keyring"];
+    let before = before.map(|name| (file(name), fs::read(file(name)).unwrap()));
+    let replace = "access replace-master-key --stolen --keyrings new";
+    json(&dev, replace);
+    let new = master_key(&dev).public();
+    fs::rename(file("master.key"), file("master.key.new")).unwrap();
+    before.iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
+
+    let elsewhere = run(&dev, "access replace-master-key --stolen --keyrings other");
+    json(&dev, replace);
+
+    fails_as_json(&elsewhere, 2, "usage", &["not the keyring of root"]);
+    assert_eq!(master_key(&dev).public(), new);
+    assert!(!file("master.key.new").exists());
+    assert_eq!(json(&dev, "recv shop --peek")["body"], "known");
+    json(&dev, "access rotate");
+}
+
+#[test]
+fn a_backup_is_restored_after_more_replacements_than_wrong_keys_are_answered() {
+    let dev = Dev::up();
+    json(&dev, "send shop known");
+    json(&dev, "backup create --to early");
+    for _ in 0..7 {
+        json(&dev, "access replace-master-key");
+    }
+
+    let [backups, keys] = [dev.path("early"), dev.directory()].map(|it| it.display().to_string());
+    let restored = Dev::up_with(1, &["--restore", &backups, "--keys-from", &keys]);
+
+    assert_eq!(json(&restored, "recv shop --peek")["body"], "known");
 }
 
 #[test]

@@ -372,7 +372,11 @@ impl Edit {
         result: &mut Value,
         lines: &mut Vec<String>,
     ) {
-        lines.push(format!("new keys for what these send: {}", change.rotated().join(", ")));
+        let mut senders = change.rotated();
+        senders.retain(|name| change.new.contents.members.contains_key(*name));
+        if !senders.is_empty() {
+            lines.push(format!("new keys for what these send: {}", senders.join(", ")));
+        }
         lines.extend(await_confirmations(client, change, result).await);
         let Some(name) = self.name() else { return };
         if change.rotated().contains(&name) {

@@ -1,6 +1,7 @@
 //! `access replace-master-key`: puts a new master key in force while everything runs.
 //!
-//! Every file is written before the cluster hears of the key, so no outcome loses one.
+//! Every file is written before the cluster hears of the key, so no outcome loses one. A further
+//! run completes one that was interrupted.
 
 use std::{
     fs,
@@ -12,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 use swarmmq_admin::roster::{Members, Roster};
 use swarmmq_client::SwarmMq;
-use swarmmq_operate::master_key::Operator;
+use swarmmq_operate::master_key::{Operator, is_wrong_key, successor_file};
 use swarmmq_protocol::{
     principal::{PrincipalName, ROOT},
     time::format_duration,
@@ -22,6 +23,7 @@ use zeroize::Zeroizing;
 
 use super::change::{await_confirmations, unfit};
 use crate::support::{
+    consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
     keyring_edit::Edit,
     keyrings,
@@ -49,7 +51,12 @@ pub(crate) struct ReplaceArgs {
     /// How long the previous keyrings stay valid; that of root ends at once
     #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10m", requires = "stolen")]
     overlap: Duration,
+    #[command(flatten)]
+    consent: Consent,
 }
+
+const AGAIN: &str =
+    "run the same command again, and delete no file: it finds out which key is in force";
 
 /// The principals after a theft, and their new keyrings.
 struct Handout {
@@ -71,56 +78,94 @@ impl ReplaceArgs {
     ) -> Outcomes<u8> {
         let options = target.options(CONNECT_TIME_MAX)?;
         let own = options.keyring.clone();
+        let connect = async |options| target.connect_with(options).await;
+        let interrupted = master.source().load_successor(&own, self.out.as_deref())?;
+        if let Some(new) = &interrupted {
+            match new.connect(options.clone(), connect).await {
+                Ok(client) => return self.resume(new, client, target, as_json).await,
+                Err(failure) if is_wrong_key(&failure) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
         let old = master.load(&own).await?;
         let (written, key_file) = self.key_files(&old)?;
-        let client =
-            old.connect(options, async |options| target.connect_with(options).await).await?;
+        let client = old.connect(options, connect).await?;
         let present = roster::state(&client).await?.roster;
         if !present.has_scheme_2() {
             return Err(RosterError::FirstScheme.into());
+        }
+        if interrupted.is_some() && self.out.is_none() && present.master == old.public_key() {
+            keyrings::take_back(&written);
         }
         let (new, key_text) = old.successor()?;
         let mut files = vec![(written.clone(), key_text)];
         let mut members = None;
         if let Some(directory) = &self.keyrings {
             let model = own.with_oldest_roster(new.public_key(), present.version() + 1);
-            let handout =
-                self.hand_out(&model, &present, trusted_members(&old, &present)?, directory)?;
+            let trusted = trusted_members(&old, &present, self.consent).await?;
+            let handout = self.hand_out(&model, &present, trusted, directory)?;
             files.extend(handout.files);
             members = Some(handout.members);
         }
+        self.put_in_force(&new, &client, members.as_ref(), &files).await?;
+        self.complete(&new, client, (&written, &key_file), target, as_json).await
+    }
 
-        let change = self.put_in_force(&new, &client, members.as_ref(), &files).await?;
-        if written != key_file {
-            fs::rename(&written, &key_file).map_err(|error| {
-                let hint =
-                    format!("move it to {}, then `swarmmq access rotate`", key_file.display());
-                Failure::local(
-                    format!("the new master key stays in {}: {error}", written.display()),
-                    hint,
-                )
-            })?;
+    /// Continues a run that has put the `new` key in force.
+    async fn resume(
+        &self,
+        new: &Operator,
+        client: SwarmMq,
+        target: &Target,
+        as_json: bool,
+    ) -> Outcomes<u8> {
+        let written = new.key_file.clone().expect("it was read from a file");
+        let key_file = self.out.clone().unwrap_or_else(|| written.with_extension(""));
+        note(format!("the key in {} is in force already", written.display()));
+        if let Some(directory) = &self.keyrings {
+            let root = roster::state(&client).await?.roster.contents.members[ROOT].key;
+            let file = keyring_file(directory, ROOT);
+            if !ClientKeyring::load(&file).is_ok_and(|it| it.private_key().public() == root) {
+                let message = format!("{} is not the keyring of root that counts", file.display());
+                let hint = "give the --keyrings of the interrupted run; if it had none, run this without --stolen first";
+                return Err(Failure::usage(message, hint));
+            }
         }
-        if let Some(directory) = self.keyrings.as_ref().filter(|_| own.principal() == ROOT) {
+        self.complete(new, client, (&written, &key_file), target, as_json).await
+    }
+
+    /// Does all that follows once the `new` key is in force. Its file is moved last, so that a
+    /// further run finds it.
+    async fn complete(
+        &self,
+        new: &Operator,
+        client: SwarmMq,
+        (written, key_file): (&Path, &Path),
+        target: &Target,
+        as_json: bool,
+    ) -> Outcomes<u8> {
+        let is_root = target.options(CONNECT_TIME_MAX)?.keyring.principal() == ROOT;
+        if let Some(directory) = self.keyrings.as_ref().filter(|_| is_root) {
             adopt_root_keyring(target, &keyring_file(directory, ROOT));
         }
         // This roster no longer accepts metadata that the old key has signed.
-        let last =
-            new.change(&client, &Rotation::None.into(), |_| Ok(())).await.map_err(|failure| {
-                let hint = format!(
-                    "the key in {} is in force; `swarmmq access rotate` completes the change",
-                    key_file.display()
-                );
-                Failure { hint, ..failure }
-            })?;
+        let last = new.change(&client, &Rotation::None.into(), |_| Ok(())).await;
+        let last = last.map_err(|failure| Failure { hint: AGAIN.to_owned(), ..failure })?;
+        fs::rename(written, key_file).map_err(|error| {
+            let message = format!("the new master key stays in {}: {error}", written.display());
+            Failure::local(message, format!("move it to {}", key_file.display()))
+        })?;
 
+        let names = last.new.contents.members.keys();
+        let directory = self.keyrings.as_deref();
+        let keyrings = names.filter_map(|name| Some(keyring_file(directory?, name)));
         let mut result = json!({
             "changed": true,
             "roster": last.new.version(),
             "master_key": key_file,
-            "keyrings": Vec::from_iter(files[1..].iter().map(|(path, _)| path)),
+            "keyrings": Vec::from_iter(keyrings),
         });
-        let mut lines = self.summary(&key_file, &change);
+        let mut lines = self.summary(key_file, &last);
         lines.extend(await_confirmations(&client, &last, &mut result).await);
         client.close().await;
         if as_json {
@@ -139,7 +184,7 @@ impl ReplaceArgs {
     fn key_files(&self, old: &Operator) -> Outcomes<(PathBuf, PathBuf)> {
         let (written, kept) = match (&self.out, &old.key_file) {
             (Some(out), _) => (out.clone(), out.clone()),
-            (None, Some(file)) => (file.with_added_extension("new"), file.clone()),
+            (None, Some(file)) => (successor_file(file), file.clone()),
             (None, None) => {
                 let message = "the master key comes from a command; nothing was changed";
                 return Err(Failure::usage(message, "give a file for the new one with --out"));
@@ -190,12 +235,10 @@ impl ReplaceArgs {
         members: Option<&Members>,
         files: &[(PathBuf, Zeroizing<String>)],
     ) -> Outcomes<Change> {
-        let key_file = files[0].0.display();
-        let unsure = format!(
-            "`swarmmq access rotate --master-key-file {key_file}` works if that key is in force; otherwise delete the new files, and run this command again"
-        );
-        if files[0].0.exists() {
-            return Err(Failure::local(format!("{key_file} exists; nothing was changed"), unsure));
+        if let Some((path, _)) = files.iter().find(|(path, _)| path.exists()) {
+            let message = format!("{} exists; nothing was changed", path.display());
+            let hint = "choose another --out or --keyrings; files with keys are never overwritten";
+            return Err(Failure::local(message, hint));
         }
         keyrings::write_all(files)?;
         let terms = Terms { overlap: self.overlap, ..Rotation::All.into() };
@@ -207,7 +250,7 @@ impl ReplaceArgs {
             let is_in_force =
                 |roster: Option<Roster>| roster.is_some_and(|it| it.master == new.public_key());
             if failure.unknown || new.remembered().map_or(true, is_in_force) {
-                return Failure { hint: unsure, ..failure };
+                return Failure { hint: AGAIN.to_owned(), ..failure };
             }
             files.iter().for_each(|(path, _)| keyrings::take_back(path));
             failure
@@ -236,27 +279,34 @@ impl ReplaceArgs {
 }
 
 /// The members after the last change from this machine. A thief may have made later ones.
-fn trusted_members(operator: &Operator, present: &Roster) -> Outcomes<Members> {
+async fn trusted_members(
+    operator: &Operator,
+    present: &Roster,
+    consent: Consent,
+) -> Outcomes<Members> {
     let shown = &present.contents.members;
     let Some(remembered) = operator.remembered()? else {
-        note(format!(
-            "warning: without {}, the rules of the cluster stay as they are\n  next: check `swarmmq access ls`",
-            operator.roster_file.display()
-        ));
+        let (file, names) = (operator.roster_file.display(), Vec::from_iter(shown.keys().cloned()));
+        note(format!("{file} is missing or older than this master key, so a thief's changes stay"));
+        consent.confirm(format!("give new keyrings to {}", names.join(", "))).await?;
         return Ok(shown.clone());
     };
     let trusted = remembered.contents.members;
+    let mut changes = Vec::new();
     for (name, member) in shown {
         match trusted.get(name) {
-            None => note(format!("{name} was not added on this machine, and is removed")),
+            None => changes.push(format!("remove {name}, which was not added on this machine")),
             Some(own) if own.rules != member.rules => {
-                note(format!("{name} gets back the rules that it was given on this machine"));
+                changes.push(format!("give {name} back the rules that it got on this machine"));
             }
             Some(_) => {}
         }
     }
     for name in trusted.keys().filter(|name| !shown.contains_key(*name)) {
-        note(format!("{name} was not removed on this machine, and is back without quotas"));
+        changes.push(format!("bring {name} back without quotas, which was not removed here"));
+    }
+    if !changes.is_empty() {
+        consent.confirm(changes.join("; ")).await?;
     }
     Ok(trusted)
 }
