@@ -15,6 +15,7 @@ __all__ = [
     "Client",
     "Consumer",
     "Event",
+    "Follower",
     "HostConnection",
     "Mailbox",
     "Message",
