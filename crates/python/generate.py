@@ -17,6 +17,7 @@ REPLACEMENTS = [
     (r"\bwait(?=\(|\n)", "block"),
     (r"__a(enter|exit|iter|next)__", r"__\1__"),
     (r"StopAsyncIteration", "StopIteration"),
+    (r"AsyncIterator", "Iterator"),
     (r"from asyncio import", "from threading import"),
     (r"Awaitable\[object\]", "object"),
     (r"run_tasks", "run_threads"),

@@ -273,6 +273,8 @@ fn to_json(
     all.extend(queue.is_fifo.then(|| ("SequenceNumber".into(), sequence_number(seen.offset))));
     all.retain(|name, _| system.contains("All") || system.contains(name.as_str()));
     all.extend(system.contains("SwarmMqId").then(|| ("SwarmMqId".into(), seen.id.to_string())));
+    let position = || ("SwarmMqPosition".into(), seen.position().to_string());
+    all.extend(system.contains("SwarmMqPosition").then(position));
     extras.attributes.retain(|name, _| own.has(name));
     let attributes = extras.attributes.iter().map(|(name, it)| (name.as_str(), it.to_json()));
     object([

@@ -297,7 +297,11 @@ fn revocations_work_in_a_roster_that_is_full_of_keys() {
 #[test]
 #[ignore = "long"]
 fn the_most_principals_with_the_most_rules_fit_and_twenty_are_revoked_in_a_row() {
-    let dev = Dev::up_with(3, &[]);
+    // It prints the times. `SWARMMQ_TEST_PROGRAM` names an optimized build for them.
+    let mut dev = Dev::nothing();
+    dev.program = std::env::var_os("SWARMMQ_TEST_PROGRAM").map_or(dev.program.clone(), Into::into);
+    dev.reserve(3);
+    ok(&dev.run(&["dev", "up", "--nodes", "3"]));
     add_services(&dev, 256, |it| {
         queues("consume", it, 16).chain(queues("publish", (it + 1) % 256, 16)).collect()
     });

@@ -138,6 +138,10 @@ fn a_queue_stands_for_a_group_and_changes_nothing_else() {
         all["Attributes"]["ApproximateNumberOfMessages"].clone()
     };
     assert_eq!(waiting(), "1");
+    let request = json!({"VisibilityTimeout": 0, "AttributeNames": ["SwarmMqPosition"]});
+    let received = sdk.done("orders", "ReceiveMessage", request)["Messages"][0].take();
+    let position = json(&dev, "recv shop.orders --peek")["position"].take();
+    assert!(position.is_string() && received["Attributes"]["SwarmMqPosition"] == position);
     assert_eq!(sdk.take("orders"), "one");
     assert_eq!(waiting(), "0");
     assert_eq!(json(&dev, "recv shop.orders -n 1 --timeout 60")["body"], "one");
