@@ -18,6 +18,7 @@ REPLACEMENTS = [
     (r"__a(enter|exit|iter|next)__", r"__\1__"),
     (r"StopAsyncIteration", "StopIteration"),
     (r"AsyncIterator", "Iterator"),
+    (r"for (\w+) in (\w+):\n +yield \1\n", r"yield from \2\n"),
     (r"from asyncio import", "from threading import"),
     (r"Awaitable\[object\]", "object"),
     (r"run_tasks", "run_threads"),

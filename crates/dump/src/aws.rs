@@ -2,12 +2,12 @@
 //!
 //! It asks no metadata service, and connects only to the endpoint.
 
-use std::{env, io::ErrorKind, path::PathBuf};
+use std::{env, error::Error, io::ErrorKind, iter::successors, path::PathBuf};
 
 use object_store::{
     ClientOptions,
     aws::{AwsAuthorizer, AwsCredential},
-    client::{HttpClient, HttpConnector, ReqwestConnector},
+    client::{HttpClient, HttpConnector, HttpError, ReqwestConnector},
 };
 use serde_json::Value;
 use swarmmq_operate::failure::{Failure, Outcomes};
@@ -60,8 +60,10 @@ impl Service {
             .map_err(|error| invalid(&error))?;
         let authorizer = AwsAuthorizer::new(&self.credential, "sqs", &self.region);
         authorizer.try_authorize(&mut request, None).map_err(|error| invalid(&error))?;
-        let unreachable = |error| {
-            let message = format!("{action} has no response from {endpoint}: {error}");
+        let unreachable = |error: HttpError| {
+            let chain = successors(Some(&error as &dyn Error), |it| Error::source(*it));
+            let cause = chain.last().expect("it begins with the error");
+            let message = format!("{action} has no response from {endpoint}: {cause}");
             Failure::new(3, "unreachable", message, "check the network and the endpoint")
         };
         let (head, body) = self.http.execute(request).await.map_err(unreachable)?.into_parts();

@@ -145,8 +145,7 @@ class Client:
             messages, errors = block(follower.next_page())
             for error in errors:
                 log.warning("message skipped: %s", error)
-            for message in messages:
-                yield message
+            yield from messages
 
     def puller(self, address: str, group: str = "default") -> Puller:
         """Returns a puller of this group. Creates address and group if they do not exist."""

@@ -81,6 +81,7 @@ def start_cluster():
     os.environ.update(re.findall(r"^(AWS_\w+)=(.*)", exported, re.M))
     shell("""swarmmq access add shop --allow use:shop --allow admin:shop --out shop.keyring
         openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=localhost \
+            -addext basicConstraints=critical,CA:FALSE \
             -addext subjectAltName=DNS:localhost""")
     keys = pathlib.Path("keys.toml")
     keys.touch(0o600)
