@@ -177,6 +177,8 @@ fn the_master_key_is_replaced_under_load_and_old_backups_are_restored_with_the_n
 fn after_a_theft_of_the_master_key_keyrings_are_handed_out_and_the_thief_loses_all() {
     let dev = Dev::up();
     add(&dev, "till", "use:shop");
+    // Not root, whose keyring ends at once: its unsettled messages would come again.
+    add(&dev, "runner", "use:load admin:load observe:*");
     json(&dev, "send shop.before known --keyring till");
     fs::create_dir(dev.path("thief")).unwrap();
     for file in ["master.key", "client.keyring"] {
@@ -186,7 +188,8 @@ fn after_a_theft_of_the_master_key_keyrings_are_handed_out_and_the_thief_loses_a
     ok(&as_thief("access add eve --allow consume:* --out eve"));
     json(&dev, "backup create --to early");
     json(&dev, "address create load");
-    let (old, mut load) = (master_key(&dev), dev.load("--address load --size 64 --rate 500"));
+    let old = master_key(&dev);
+    let mut load = dev.load("--address load --size 64 --rate 500 --keyring runner");
 
     let replace = "access replace-master-key --stolen --keyrings new";
     let unconfirmed = run(&dev, replace);

@@ -141,7 +141,13 @@ fn messages_that_are_gone_behind_a_retry_are_a_gap_and_cancelled_ones_are_not() 
 
     assert_eq!(texts(&dev, "recv a --peek", "body"), ["1"]);
     fails_as_json(&json(&dev, &after_first), 1, "position_gone", &["does not keep"]);
-    assert_eq!(texts(&dev, "recv a --peek --follow --timeout 500ms", "body"), ["1"]);
+    // A follower without a position misses nothing that was gone before it began.
+    let mut command = dev.command(&["recv", "a", "--peek", "--follow"]);
+    let mut follower = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "1");
+    run(&dev, "send a 5");
+    assert_eq!(lines.next().unwrap().unwrap(), "5");
 }
 
 #[test]
