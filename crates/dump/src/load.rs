@@ -241,7 +241,9 @@ impl Run<'_> {
     }
 
     async fn publish(&mut self, Entry { line, address, record }: Entry) -> Outcomes<()> {
-        let (destination, now, bytes) = (&self.destinations[&address], now(), record.bytes());
+        let destination = &self.destinations[&address];
+        let now = now();
+        let bytes = record.bytes();
         let mut delivery = delivery_of(&record, now);
         // A message that was stored before has had its delay.
         let was_stored = record.id.is_some() || record.is_restricted();

@@ -85,7 +85,8 @@ impl MasterKeySource {
         if !written.exists() {
             return Ok(None);
         }
-        let (key, roster_file) = (read(&written)?, file.with_file_name(ROSTER_FILE));
+        let key = read(&written)?;
+        let roster_file = file.with_file_name(ROSTER_FILE);
         Ok(Some(Operator { key, roster_file, key_file: Some(written), keyring: keyring.clone() }))
     }
 

@@ -577,7 +577,7 @@ mod tests {
     #[test]
     fn a_dishonest_node_with_stolen_keys_breaks_no_promise() {
         let mut reached = BTreeSet::new();
-        for seed in 1..=24 {
+        for seed in 1..=40 {
             let report = run(seed, None);
             assert_eq!(report.violations, [""; 0], "seed {seed}");
             reached.extend(report.reached);

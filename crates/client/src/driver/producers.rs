@@ -132,8 +132,9 @@ pub(super) struct Producers {
     pub(super) clock: Clock,
     keys: Keys,
     key_limits: KeyLimits,
-    /// How long a closing producer may take to end its session.
+    /// Tells when the machine has slept, as a copy from a snapshot has.
     sleep: SleepMeter,
+    /// How long a closing producer may take to end its session.
     close_timeout: Duration,
     /// The open connections, for new sessions.
     connections: Connections,

@@ -287,6 +287,29 @@ fn each_team_reads_only_its_own_dead_letters() {
 }
 
 #[test]
+fn a_team_that_names_every_offset_redrives_only_its_own_dead_letters() {
+    let mut shop = Shop::new();
+    let billing = shop.team("billing", &["use:shop@billing"]);
+    let eve = shop.team("eve", &["use:shop@eve"]);
+    assert_eq!(shop.code(billing, &create(SHARED, "billing")), None);
+    assert_eq!(shop.code(eve, &create(SHARED, "eve")), None);
+    shop.send(1);
+    shop.give_up(billing, "billing");
+    shop.give_up(eve, "eve");
+    let request = DeadLetterRequest::Redrive {
+        address: address(SHARED),
+        shard: shard(),
+        to_group: Some(group("eve")),
+        offsets: (0..16).map(Offset).collect(),
+    };
+
+    assert_eq!(shop.code(eve, &admin_frame(AdminRequest::DeadLetters(request))), None);
+
+    let [left, ..] = shop.letters(shop.root);
+    assert_eq!(left, ["billing"]);
+}
+
+#[test]
 fn a_consumer_of_all_dead_letters_ends_before_a_closed_group_has_any() {
     let mut shop = Shop::new();
     let [first, second] = ["first", "second"].map(|who| shop.team(who, &PLAIN));

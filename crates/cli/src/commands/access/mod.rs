@@ -224,7 +224,8 @@ pub(crate) async fn run_step(
             return send(AdminRequest::Access(request)).await;
         }
         AccessAction::Give(address, group) => {
-            let (address, group) = (address.clone(), group.clone());
+            let address = address.clone();
+            let group = group.clone();
             return send(AdminRequest::GroupGive { address, group, to: name.clone() }).await;
         }
         AccessAction::Enable | AccessAction::Disable => {

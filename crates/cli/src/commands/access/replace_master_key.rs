@@ -286,7 +286,8 @@ async fn trusted_members(
 ) -> Outcomes<Members> {
     let shown = &present.contents.members;
     let Some(remembered) = operator.remembered()? else {
-        let (file, names) = (operator.roster_file.display(), Vec::from_iter(shown.keys().cloned()));
+        let file = operator.roster_file.display();
+        let names = Vec::from_iter(shown.keys().cloned());
         note(format!("{file} is missing or older than this master key, so a thief's changes stay"));
         consent.confirm(format!("give new keyrings to {}", names.join(", "))).await?;
         return Ok(shown.clone());
