@@ -88,7 +88,8 @@ kinds! {
         NodesLacking = 45, "nodes_lacking", "Zones or settings need nodes that the cluster lacks";
         Link = 46, "link", "A link works badly; only in the dashboard";
         GroupBehind = 47, "group_behind", "A group is behind; only in the dashboard";
-        Unforwarded = 48, "unforwarded", "Messages wait for a front end to forward them";
+        Unforwarded = 48, "unforwarded", "Follow-ups or a front end's messages wait to be forwarded";
+        ScheduleStopped = 160, "schedule_stopped", "Schedules cannot tick";
         BackupBehind = 49, "backup_behind", "A backup has not succeeded, or the following one is more than 30 s behind";
     }
 }
@@ -101,6 +102,7 @@ impl ProblemKind {
         use ProblemKind::*;
         matches!(self, BacklogFull | BacklogFilling | MemoryFilling | TableFilling | ShareFilling)
             || matches!(self, GroupLimited | GroupBehind | Unforwarded | BackupBehind)
+            || matches!(self, ScheduleStopped)
     }
 }
 

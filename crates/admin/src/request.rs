@@ -366,6 +366,8 @@ variants! {
         /// Ends the delays of messages and gives them a state. The response counts them. It can be
         /// repeated. Refused with `version` before data format 4.
         MessageActivate(Activations) = 131,
+        /// A request about jobs. Refused with `version` before data format 4.
+        Job(Box<crate::job::JobRequest>) = 160,
         /// Messages were restored from a backup. Only leaves an event in the history.
         Restored {
             /// Address that got them.

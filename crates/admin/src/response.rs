@@ -119,6 +119,8 @@ variants! {
         Messages(MessagePage) = 86,
         /// Response to [`AdminRequest::MessageInventory`].
         Inventory(InventoryPage) = 130,
+        /// Response to [`AdminRequest::Job`].
+        Job(Box<crate::job::JobResponse>) = 160,
         /// Response to [`AdminRequest::MetadataGet`].
         Metadata(Metadata) = 80,
         /// Response to [`AdminRequest::Watch`].

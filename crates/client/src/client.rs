@@ -19,6 +19,7 @@ use crate::{
     clock::after,
     commands::{self, Command, Request},
     events::StateReceiver,
+    link::Link,
     requesters::{Requesters, lock},
     tasks::Tasks,
 };
@@ -98,6 +99,11 @@ impl SwarmMq {
     /// A handle whose requests go to the next of the client's tasks.
     pub(crate) fn on_next_task(&self) -> Self {
         Self { commands: self.tasks.next(), ..self.clone() }
+    }
+
+    /// The way for its requests about jobs.
+    pub(crate) fn link(&self) -> Link {
+        Link { commands: self.commands.clone(), deadline: self.deadline }
     }
 
     /// Id of the connected cluster.

@@ -24,6 +24,7 @@ use crate::{
     DeathToken, Error, Received, SubscribeOptions, Unopened,
     clock::{Clock, after},
     commands::{Command, Handed, OUTBOX_MESSAGES, Settlement, Subscription},
+    link::Link,
     outbox::TakenCounter,
     parse_group,
     received::{Settlements, Settler},
@@ -118,6 +119,7 @@ impl Consumer {
         let (why, end) = oneshot::channel();
         let (reply, joined) = oneshot::channel();
         let until = after(options.deadline);
+        let link = Link { commands: commands.clone(), deadline: options.deadline };
         let (unopened, retries_dropped) = (options.unopened, options.retry_dropped);
         let taken_counter = Arc::new(TakenCounter::default());
         let subscription = Subscription {
@@ -137,9 +139,9 @@ impl Consumer {
         // The consumer exists before the wait. If this future is dropped, the consumer is dropped
         // too and leaves the group.
         let mut consumer = Self {
+            settlements: Settlements::new(link, number, group.clone()),
             group,
             clock: Clock::start(),
-            settlements: Settlements::new(commands.clone(), number),
             arrived: Arrived(Vec::new().into_iter()),
             commands,
             number,
@@ -249,10 +251,12 @@ impl Consumer {
 
     /// Releases all unsettled messages and leaves the group. Waits for pending settlements.
     ///
-    /// Takes at most [`Options::close_timeout`](crate::Options::close_timeout). If the node is
-    /// down, messages that were not released by then become available when their leases expire.
+    /// Takes at most [`Options::close_timeout`](crate::Options::close_timeout), and 5 s more for
+    /// acknowledgements with follow-ups. If the node is down, messages that were not released by
+    /// then become available when their leases expire.
     /// Cancel safety: if this future is dropped, closing continues in the background.
     pub async fn close(self) {
+        self.settlements.completer.close().await;
         let (done, closed) = oneshot::channel();
         if self
             .commands

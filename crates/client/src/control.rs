@@ -5,11 +5,12 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use swarmmq_admin::{
     group::{ControlChange, DeathReport, GroupRequest},
+    job::{JobRequest, JobResponse, JobVerb},
     message::{MessageRef, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
 };
-use swarmmq_protocol::{error::Code, id::MessageId, mac::dedup_hash};
+use swarmmq_protocol::{error::Code, id::MessageId};
 
 use crate::{DeathToken, Error, SwarmMq, parse_address, parse_group};
 
@@ -22,7 +23,7 @@ pub enum Selector {
     /// The message with this id.
     Id(MessageId),
     /// The message to this address that has this [name](crate::Message::dedup_key). That needs the
-    /// rule `publish` or `admin` there.
+    /// rule `publish` or `admin` there; with key scheme 2, `consume` will do.
     Name(String, Bytes),
 }
 
@@ -110,6 +111,9 @@ impl SwarmMq {
             let Some(found) = self.find_message(message.clone()).await? else { return Ok(None) };
             match self.admin(request(found.into())).await {
                 Ok(Some(AdminResponse::Count { messages, .. })) => return Ok(Some(messages)),
+                Ok(Some(AdminResponse::Job(it))) if let JobResponse::Reached(groups) = *it => {
+                    return Ok(Some(groups));
+                }
                 Ok(_) => return Err(Error::unexpected()),
                 Err(Error::Failed { code: Code::MessageGone, .. }) => {}
                 Err(error) => return Err(error),
@@ -208,12 +212,8 @@ impl SwarmMq {
             Selector::Id(id) => AdminRequest::MessageFind(id),
             Selector::Name(address, key) => {
                 let address = crate::producer::sendable(&address)?;
-                let routing = self.keys().await?.routing_key(&address).ok_or_else(|| {
-                    let message = format!("a name needs the rule publish or admin for {address}");
-                    Error::Failed { code: Code::NotAllowed, message }
-                })?;
                 AdminRequest::MessageFindNamed {
-                    key: dedup_hash(&routing, &address, &key),
+                    key: self.link().hash(&address, &key).await?,
                     address,
                 }
             }
@@ -243,7 +243,28 @@ impl SwarmMq {
         &self,
         message: impl Into<Selector>,
     ) -> Result<Cancellation, Error> {
-        match self.act_on(message.into(), AdminRequest::MessageCancel).await {
+        self.cancel_with(message.into(), AdminRequest::MessageCancel).await
+    }
+
+    /// Like [`SwarmMq::cancel_message`], but it also reaches a job that runs. Its worker is told
+    /// that its lease is lost, and nothing that it hands in is stored. Before data format 4 that is
+    /// [too late](Cancellation::TooLate).
+    pub async fn cancel_job(&self, job: impl Into<Selector>) -> Result<Cancellation, Error> {
+        let (job, request) = (job.into(), |it: MessageRef| {
+            AdminRequest::Job(Box::new(JobRequest { shard: it.shard, verb: JobVerb::Cancel(it) }))
+        });
+        match self.cancel_with(job.clone(), request).await {
+            Err(Error::Failed { code: Code::Version, .. }) => self.cancel_message(job).await,
+            result => result,
+        }
+    }
+
+    async fn cancel_with(
+        &self,
+        message: Selector,
+        request: fn(MessageRef) -> AdminRequest,
+    ) -> Result<Cancellation, Error> {
+        match self.act_on(message, request).await {
             Ok(None) => Ok(Cancellation::NotStored),
             Ok(Some(groups_reached)) => Ok(Cancellation::Cancelled { groups_reached }),
             Err(Error::Failed { code: Code::TooLate, .. }) => Ok(Cancellation::TooLate),

@@ -34,12 +34,13 @@
 //! | publish | [`Producer`], [`Message`] |
 //! | consume | [`Consumer::run`]; by hand [`Consumer`]; without a subscription [`Puller`] |
 //! | consume several addresses | [`SwarmMq::subscribe_all`] |
+//! | chain jobs, keep results, run batches and schedules | [`Job::send`], [`Job::step`], [`SwarmMq::job`], [`Producer::batch`], [`SwarmMq::set_schedule`] |
 //! | request and reply | [`SwarmMq::request`], [`Producer::reply`] |
 //! | administrate | [`SwarmMq::create_address`], [`SwarmMq::address_info`], [`SwarmMq::redrive`] |
 //! | test | `TestCluster` of the crate `swarmmq-testing`, on which these examples run |
 //!
 //! **Features.** `json`: bodies as JSON. `opentelemetry`: carries trace contexts in messages.
-//! `schedule`: messages that recur.
+//! `schedule`: messages that recur while a process sends them.
 //!
 //! **Requirements.** A tokio runtime with I/O and time enabled. One [`SwarmMq`] is one task with
 //! one gateway connection, to any node. Under load it also opens direct connections to shard
@@ -63,10 +64,14 @@
 // 4. `commands`, which the handles send to the driver, and `connection`
 // 5. plain values: `message`, `error`, the options
 mod administration;
+mod attempt;
+mod batch;
 mod browse;
 mod client;
 mod clock;
+mod cluster_schedules;
 mod commands;
+mod completion;
 mod connection;
 mod consumer;
 mod control;
@@ -76,6 +81,7 @@ mod driver;
 mod error;
 mod events;
 mod handover;
+mod held_messages;
 mod hidden;
 mod inventory;
 mod jobs;
@@ -83,6 +89,7 @@ mod jobs;
 mod json;
 mod keyring_state;
 mod lease;
+mod link;
 mod message;
 mod names;
 mod options;
@@ -93,6 +100,8 @@ mod producer_options;
 mod pull;
 mod random;
 mod received;
+mod records;
+mod refusals;
 mod replies;
 mod requesters;
 #[cfg(feature = "schedule")]
@@ -103,8 +112,6 @@ mod spans;
 mod subscribe_options;
 mod subscribing;
 mod tasks;
-#[cfg(feature = "schedule")]
-mod timetable;
 mod worker;
 
 pub use bytes::Bytes;
@@ -113,6 +120,10 @@ pub use swarmmq_admin::{
     address::Metadata,
     dead_letter::{DeadLetterFilter, DeadLetterInfo},
     group::{self, Lifetime},
+    job::{
+        AddressJobs, BatchInfo, BatchState, FailedAttempt, JobState, RecordInfo, ScheduleInfo,
+        ScheduleRules, ScheduleState,
+    },
     message::{GroupProgress, ListedMessage, MessageState, StoredMessage},
     request::AdminRequest,
     response::AdminResponse,
@@ -126,6 +137,7 @@ pub use swarmmq_protocol::{
         Address, ClusterId, GroupName, KeyId, MessageId, NameError, Offset, ProducerName, PullId,
         ShardId, Zone,
     },
+    job::{BatchId, JobOptions},
     key_pair::PublicKey,
     order::Order,
     policy::Policy,
@@ -142,14 +154,17 @@ pub use swarmmq_tls::TlsError;
 pub use self::schedule::{Schedule, Tick};
 pub use self::{
     administration::{AddressInfo, AddressOptions, ClusterStatus, Deletion, GroupInfo, Problem},
+    batch::JobBatch,
     browse::{Browsed, Cursor},
     client::SwarmMq,
+    cluster_schedules::NewSchedule,
     consumer::Consumer,
     control::{Cancellation, RunOutcome, Selector},
     dead_letters::{DeadLetter, DeadLetters, Moving},
     death::{DeathToken, DeathTokenError},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},
+    held_messages::{BATCH_HEADER, Callbacks},
     jobs::{JobEvent, Jobs},
     keyring_state::KeyringState,
     lease::Lease,
@@ -160,6 +175,7 @@ pub use self::{
     producer_options::ProducerOptions,
     pull::{Puller, ReceiptStatus},
     received::{PendingAck, Received},
+    records::{JobHandle, JobRecord},
     replies::ReplyTo,
     requesters::Reply,
     subscribe_options::{SubscribeOptions, Unopened},

@@ -9,6 +9,7 @@ use swarmmq_protocol::{
     envelope::Row,
     frame::LeaseReceipt,
     id::{Address, MessageId, Offset, ShardId},
+    job::{JobOptions, Membership, keep_seconds},
     position::Position,
     time::WallTime,
 };
@@ -51,6 +52,8 @@ pub struct Message {
     pub delivery: DeliveryOptions,
     /// What it is a copy of. Its deduplication key then never comes with another key.
     pub(crate) origin: Option<Box<Origin>>,
+    /// The batch that counts it. The one in `delivery` is ignored: that may be copied from a job.
+    pub(crate) membership: Option<Box<Membership>>,
 }
 
 impl Message {
@@ -65,6 +68,7 @@ impl Message {
             is_traced: false,
             delivery: DeliveryOptions::default(),
             origin: None,
+            membership: None,
         }
     }
 
@@ -105,7 +109,8 @@ impl Message {
     /// Lets the message take the place of the one that has its [name](Message::dedup_key), in one
     /// step. If the name is free, it is sent as usual. Otherwise nothing changes if it fails:
     ///
-    /// * with code `too_late`, if a group has ever leased the other message, or that has gone;
+    /// * with code `too_late`, if a group has ever leased the other message, or that has gone,
+    ///   unless it is [unique](Message::unique) or its address has no deduplication window;
     /// * with code `not_allowed`, if another principal has sent that, and this one is no `admin`.
     ///
     /// ```
@@ -194,6 +199,51 @@ impl Message {
     pub fn priority(mut self, priority: Priority) -> Self {
         self.delivery.priority = priority;
         self
+    }
+
+    /// Gives the job a [record](crate::SwarmMq::job), which stays for this time after its end: in
+    /// whole seconds, and at most 366 days. Without one its result is dropped.
+    #[must_use]
+    pub fn keep(mut self, time: Duration) -> Self {
+        self.delivery.job.keep_s = keep_seconds(time);
+        self
+    }
+
+    /// Lets its [name](Message::dedup_key) mean "one waiting at a time". While a message with that
+    /// name waits for its first delivery, this one is a duplicate, or [replaces](Message::replace)
+    /// it. Otherwise it is stored, and is delivered after the other has ended.
+    #[must_use]
+    pub fn unique(mut self) -> Self {
+        self.delivery.job.is_unique = true;
+        self
+    }
+
+    /// Makes it a dead letter after this many failed attempts, at most 1,000, in place of those of
+    /// its address. 0 leaves it to the address.
+    #[must_use]
+    pub fn attempts(mut self, count: u32) -> Self {
+        self.delivery.job.attempts_max = count;
+        self
+    }
+
+    /// Sets the pause after its first failure. That doubles with each further one, up to `longest`
+    /// or else to the longest pause of its address. Both are at most 7 days.
+    #[must_use]
+    pub fn backoff(mut self, first: Duration, longest: Option<Duration>) -> Self {
+        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
+        self.delivery.job.backoff_first_ms = millis(first);
+        self.delivery.job.backoff_max_ms = longest.map_or(0, millis);
+        self
+    }
+
+    /// The options that it is sealed with.
+    #[inline]
+    pub(crate) fn options(&self) -> DeliveryOptions {
+        let batch = self.membership.as_deref().copied();
+        DeliveryOptions {
+            job: JobOptions { batch, ..self.delivery.job.for_copy() },
+            ..self.delivery
+        }
     }
 
     /// Asks the nodes to record each step of this message, for `swarmmq trace`.

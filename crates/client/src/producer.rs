@@ -20,6 +20,7 @@ use crate::{
     clock::after,
     commands::{Command, Identity, Outgoing},
     handover::{Appender, Outcome},
+    link::Link,
     parse_address, spans,
 };
 
@@ -96,6 +97,11 @@ impl Producer {
         let session =
             Arc::new(Session { commands, number, window, handover: Mutex::new(None), options });
         Self { session, revealed: Vec::new() }
+    }
+
+    /// The way for its requests about jobs.
+    pub(crate) fn link(&self) -> Link {
+        Link { commands: self.session.commands.clone(), deadline: self.session.options.deadline }
     }
 
     /// Lets nodes read the trace context of messages to `address`, so that their spans link to the

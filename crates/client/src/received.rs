@@ -1,6 +1,7 @@
 //! A message that a consumer holds, and its settlement.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     future::Future,
     pin::Pin,
@@ -8,22 +9,23 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
+use swarmmq_admin::job::JobLease;
 use swarmmq_protocol::{
     delivery::DeliveryOptions,
     frame::SettleAction,
-    id::{Attempt, GroupName, MessageId, Offset, ShardId},
+    id::{Address, Attempt, GroupName, MessageId, Offset, ShardId},
     position::Position,
     time::WallTime,
 };
 use swarmmq_session::consumer::MergedHandout as Handout;
-use tokio::sync::{
-    mpsc::{self, error::SendError as NotSent},
-    oneshot,
+use tokio::{
+    sync::{mpsc::error::SendError as NotSent, oneshot},
+    task::JoinHandle,
 };
 
 #[cfg(doc)]
@@ -31,8 +33,10 @@ use crate::SubscribeOptions;
 use crate::{
     Error, Lease, Seen, SettleError,
     commands::{Command, Follower, Settlement},
+    completion::{Completed, Completer, Held, Outputs, locked},
     handover::{Appender, Outcome},
     hidden::{Hidden, HiddenHeaders},
+    link::Link,
     message::header,
     spans,
 };
@@ -48,6 +52,10 @@ use crate::{
 ///   Another consumer has or had the message.
 /// * [`Error::Unknown`]: the message may be settled. As long as the consumer exists, the client
 ///   repeats the settlement, and the message is not delivered again.
+///
+/// An acknowledgement also stores the [follow-ups](Received::send) and the
+/// [result](Received::set_result). With those it has no deadline: it waits for a full target, or
+/// through an outage, until its lease is known to be lost or its consumer closes.
 ///
 /// Cancel safety: a settlement starts when its future is first polled, or when
 /// [`ack_later`](Received::ack_later) returns. Dropping the future discards only the result.
@@ -107,12 +115,24 @@ pub struct Received {
 /// The part of a [`Received`] that settles it. If `Received` itself had a destructor, programs
 /// could not move its body out.
 pub(crate) struct Settler {
-    settlements: Arc<Settlements>,
+    pub(crate) settlements: Arc<Settlements>,
     handout: Handout,
     /// Not zero: its group has a rate, and this is the pause between two requests for its start.
     pub(crate) start_within: Duration,
     /// The program has taken the message and has not settled it.
     retries_when_dropped: AtomicBool,
+    /// The program has settled it, so nothing that it hands in would be stored.
+    pub(crate) is_settled: AtomicBool,
+    /// `None`: its handler has handed nothing in.
+    pub(crate) work: Mutex<Option<Box<Work>>>,
+}
+
+/// What a handler has done in one attempt.
+#[derive(Default)]
+pub(crate) struct Work {
+    pub(crate) outputs: Outputs,
+    /// The results of the steps by name. `None`: those of earlier attempts are not fetched yet.
+    pub(crate) steps: Option<BTreeMap<Bytes, Bytes>>,
 }
 
 impl Settler {
@@ -122,11 +142,50 @@ impl Settler {
         retries_when_dropped: bool,
     ) -> Self {
         let (start_within, retries_when_dropped) = (Duration::ZERO, retries_when_dropped.into());
-        Self { settlements, handout, start_within, retries_when_dropped }
+        Self {
+            settlements,
+            handout,
+            start_within,
+            retries_when_dropped,
+            is_settled: false.into(),
+            work: Mutex::new(None),
+        }
+    }
+
+    /// Notes that the program settles the message, and takes what it has handed in.
+    fn take_outputs(&self) -> Option<Outputs> {
+        let mut work = locked(&self.work);
+        self.retries_when_dropped.store(false, Relaxed);
+        self.is_settled.store(true, Relaxed);
+        Some(std::mem::take(&mut work.as_mut()?.outputs)).filter(|it| !it.is_empty())
+    }
+
+    /// Settles the message together with `outputs`, in a task of its own.
+    fn complete(&self, job: Held, outputs: Outputs) -> PendingAck {
+        let (settlements, handout) = (Arc::clone(&self.settlements), self.handout);
+        let mut closing = settlements.completer.is_closing.subscribe();
+        let task = self.settlements.completer.runtime.spawn(async move {
+            let settle = |action, reason| settlements.add(Settlement { handout, action, reason });
+            // Session and gateway forget the message by the usual settlement.
+            match settlements.completer.complete(&job, &outputs, &mut closing).await {
+                Completed::Stored => {
+                    drop(settle(SettleAction::Ack, String::new()));
+                    Ok(())
+                }
+                Completed::Gone => settle(SettleAction::Ack, String::new()).await,
+                Completed::Refused(error, action) => {
+                    drop(settle(
+                        action,
+                        format!("its follow-ups or its result were refused: {}", error.code()),
+                    ));
+                    Err(error)
+                }
+            }
+        });
+        PendingAck { span: tracing::Span::none(), outcome: Pending::Completion(task) }
     }
 
     fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
-        self.retries_when_dropped.store(false, Relaxed);
         self.settlements.add(Settlement {
             handout: self.handout,
             action,
@@ -201,7 +260,23 @@ impl Received {
             _ => "nack",
         };
         let span = spans::settle(&self.span, &self.address, (self.id, self.shard), name);
-        PendingAck { span, ..self.settler.settle(action, reason) }
+        let pending = match self.settler.take_outputs().filter(|_| action == SettleAction::Ack) {
+            Some(outputs) => self.settler.complete(self.held(), outputs),
+            None => self.settler.settle(action, reason),
+        };
+        PendingAck { span, ..pending }
+    }
+
+    /// Names this attempt for the requests that need its lease.
+    pub(crate) fn held(&self) -> Held {
+        let lease = JobLease {
+            address: Address::parse_any(&self.address).expect("it was delivered from there"),
+            group: self.settler.settlements.group.clone(),
+            id: self.id,
+            offset: self.offset,
+            attempt: self.settler.handout.1.attempt,
+        };
+        Held { shard: self.shard, lease, sender: Arc::clone(&self.sender) }
     }
 
     /// The value of the first header with this name.
@@ -275,20 +350,21 @@ impl Received {
 /// The way of a consumer's settlements to the driver. Its messages share it.
 #[derive(Debug)]
 pub(crate) struct Settlements {
-    commands: mpsc::UnboundedSender<Command>,
+    pub(crate) completer: Completer,
     consumer: u64,
+    group: GroupName,
     /// The latest batch. The driver may have taken it.
     open: Mutex<Option<Appender<Settlement, ()>>>,
 }
 
 impl Settlements {
-    pub(crate) fn new(commands: mpsc::UnboundedSender<Command>, consumer: u64) -> Arc<Self> {
-        Arc::new(Self { commands, consumer, open: Mutex::new(None) })
+    pub(crate) fn new(link: Link, consumer: u64, group: GroupName) -> Arc<Self> {
+        Arc::new(Self { completer: Completer::new(link), consumer, group, open: Mutex::new(None) })
     }
 
     fn send(&self, command: Command) {
         // A driver that has ended has dropped all followers, and so ended their leases.
-        let _gone = self.commands.send(command).is_err();
+        let _gone = self.completer.link.commands.send(command).is_err();
     }
 
     /// Adds the settlement of one message to the open batch, or begins the next one.
@@ -297,17 +373,18 @@ impl Settlements {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(appender) = &*open {
             match appender.append(settlement, join_acks) {
-                Ok(outcome) => return PendingAck { outcome, span },
+                Ok(outcome) => return PendingAck { outcome: Pending::Settlement(outcome), span },
                 Err(back) => settlement = back,
             }
         }
         let (appender, replies, outcome) = Appender::begin(settlement, None);
         *open = Some(appender);
-        let sent = self.commands.send(Command::Settle { consumer: self.consumer, replies });
+        let sent =
+            self.completer.link.commands.send(Command::Settle { consumer: self.consumer, replies });
         if let Err(NotSent(Command::Settle { replies, .. })) = sent {
             replies.refuse(Error::Closed);
         }
-        PendingAck { outcome, span }
+        PendingAck { outcome: Pending::Settlement(outcome), span }
     }
 }
 
@@ -333,14 +410,30 @@ fn join_acks(all: &mut Vec<Settlement>, next: Settlement) {
 #[must_use = "a message is known to be settled only when this was awaited"]
 pub struct PendingAck {
     span: tracing::Span,
-    outcome: Outcome<Settlement, ()>,
+    outcome: Pending,
+}
+
+#[derive(Debug)]
+enum Pending {
+    Settlement(Outcome<Settlement, ()>),
+    Completion(JoinHandle<Result<(), SettleError>>),
+    /// The result of a completion, for a further poll.
+    Ended(Result<(), SettleError>),
 }
 
 impl Future for PendingAck {
     type Output = Result<(), SettleError>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = std::task::ready!(self.outcome.poll(context));
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = match &mut self.outcome {
+            Pending::Settlement(outcome) => ready!(outcome.poll(context)),
+            Pending::Ended(result) => result.clone(),
+            Pending::Completion(task) => {
+                let result = ready!(Pin::new(task).poll(context)).unwrap_or(Err(Error::cut_off()));
+                self.outcome = Pending::Ended(result.clone());
+                result
+            }
+        };
         Poll::Ready(result.inspect_err(|error| spans::fail(&self.span, error)))
     }
 }

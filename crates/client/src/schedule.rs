@@ -1,14 +1,22 @@
-//! Messages that recur. Every process sends every tick, under a deduplication key that names the
-//! schedule and the tick, so the address stores it once. Nodes know nothing of schedules.
+//! Messages that recur while a process holds their schedule. Every process sends every tick, under
+//! a deduplication key that names the schedule and the tick, so the address stores it once.
+//!
+//! The cluster's record of the schedule says which tick comes next, so a process that starts makes
+//! up for the gap since the last one. A cluster that keeps no such record changes nothing else.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
+use swarmmq_admin::{
+    job::{ScheduleInfo, ScheduleRules, ScheduleState, ScheduleWrite},
+    timetable::{TICK_HEADER, Timetable},
+};
 use swarmmq_protocol::{
     error::Code,
     frame::Resolve,
     id::Address,
+    limits::{CATCH_UP, SCHEDULE_TEXT_BYTES_MAX},
     time::{WallTime, rfc3339},
 };
 use tokio::{
@@ -18,16 +26,12 @@ use tokio::{
 
 use crate::{
     Error, Message, Producer, Receipt,
+    cluster_schedules::{Place, check_message},
     commands::{self, Command, Request},
-    message::header,
+    link::{self, Link},
     producer::sendable,
-    timetable::Timetable,
 };
 
-/// The header with the time of a tick.
-const TICK_HEADER: &str = "swarmmq-tick";
-/// The rest of a deduplication key is for the time.
-const NAME_BYTES_MAX: usize = 200;
 /// Pause after a tick could not be sent.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait without reading the cluster's clock. A machine that has slept gets it anew.
@@ -75,11 +79,12 @@ impl Tick {
 }
 
 /// A message that recurs, from [`Producer::every`]. It sends only while [`Schedule::run`] or
-/// [`Schedule::next`] is awaited, and leaves nothing behind when it is dropped.
+/// [`Schedule::next`] is awaited.
 #[derive(Debug)]
 pub struct Schedule {
     producer: Producer,
     timetable: Timetable,
+    rules: ScheduleRules,
     address: Address,
     /// Its deduplication key is the name of the schedule.
     message: Message,
@@ -94,6 +99,10 @@ impl Producer {
     /// Makes a schedule that sends `message` at every tick from now on, by the cluster's clock.
     /// Any number of processes can run the same schedule: each tick is stored once, and never
     /// delivered early. Its header `swarmmq-tick` has its time (RFC 3339).
+    ///
+    /// It first makes up for the ticks of the last hour that no process has sent. It is listed and
+    /// paused like those of [`SwarmMq::set_schedule`](crate::SwarmMq::set_schedule), which tick
+    /// without a process.
     ///
     /// The schedule follows that clock if it is set back. A tick is known for a day, so one that
     /// comes again after that is stored again.
@@ -123,29 +132,27 @@ impl Producer {
         zone: &str,
         mut message: Message,
     ) -> Result<Schedule, Error> {
-        let (timetable, address) = (Timetable::new(expression, zone)?, sendable(&message.address)?);
-        if message.delivery.due.is_some() {
-            return Err(Error::Schedule("the message of a schedule is due at its tick".into()));
-        }
-        if message.delivery.replaces || message.delivery.dedup_for.is_some() {
-            return Err(Error::Schedule("a schedule takes care of the names of its ticks".into()));
-        }
-        if header(&message.headers, TICK_HEADER).is_some() {
-            return Err(Error::Schedule(format!(
-                "a schedule sets the header {TICK_HEADER} itself"
-            )));
-        }
+        let timetable = Timetable::with_zones(expression, zone, jiff::tz::db())?;
+        let address = sendable(&message.address)?;
+        check_message(&message)?;
+        let rules = ScheduleRules {
+            expression: Vec::from_iter(expression.split_whitespace()).join(" "),
+            zone: zone.to_owned(),
+            catch_up: CATCH_UP,
+            skips_overlap: false,
+        };
         let name =
             message.dedup_key.take().unwrap_or_else(|| default_name(expression, zone, &message));
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+        if !(1..=SCHEDULE_TEXT_BYTES_MAX).contains(&name.len()) {
             return Err(Error::Schedule(format!(
-                "the name of a schedule has 1 to {NAME_BYTES_MAX} bytes"
+                "the name of a schedule has 1 to {SCHEDULE_TEXT_BYTES_MAX} bytes"
             )));
         }
         let (producer, message, began) = (self.clone(), message.dedup_key(name), Instant::now());
         Ok(Schedule {
             producer,
             timetable,
+            rules,
             address,
             message,
             began,
@@ -194,6 +201,7 @@ impl Schedule {
     pub async fn upcoming(&mut self) -> Result<WallTime, Error> {
         if !self.is_address_checked {
             self.check_address().await?;
+            self.take_over().await?;
             self.is_address_checked = true;
         }
         self.oldest_open().await
@@ -220,17 +228,68 @@ impl Schedule {
         if done_until.since(now) > STEP_BACK_MIN {
             *done_until = now;
         }
-        self.timetable.after(*done_until)
+        Ok(self.timetable.after(*done_until)?)
+    }
+
+    /// Goes back to the first tick that no process has sent, unless that is too long ago.
+    async fn take_over(&mut self) -> Result<(), Error> {
+        self.oldest_open().await?;
+        self.hold(None).await?;
+        if let Some(record) = self.record().await?.filter(|it| it.state == ScheduleState::Held) {
+            let oldest = self.now().await?.0.saturating_sub(CATCH_UP.as_millis() as u64);
+            let sent_until = WallTime(record.next.0.saturating_sub(1).max(oldest));
+            self.done_until = self.done_until.min(Some(sent_until));
+        }
+        Ok(())
+    }
+
+    async fn place(&self) -> Result<Place, Error> {
+        let link = Link { deadline: LOOKUP_TIME_MAX, ..self.producer.link() };
+        Place::of(link, self.address.clone(), &self.name()).await
+    }
+
+    fn name(&self) -> Bytes {
+        self.message.dedup_key.clone().expect("it was named")
+    }
+
+    /// Creates the record of the schedule, and notes in it the tick that was `sent`.
+    async fn hold(&self, sent: Option<WallTime>) -> Result<(), Error> {
+        if self.rules.expression.len() > SCHEDULE_TEXT_BYTES_MAX {
+            return Ok(());
+        }
+        let (label, write) = (
+            Message::new(self.address.as_str(), ""),
+            ScheduleWrite::Hold(self.rules.clone(), sent),
+        );
+        without_record(async { self.place().await?.write(self.name(), label, write).await }.await)
+            .map(drop)
+    }
+
+    async fn record(&self) -> Result<Option<ScheduleInfo>, Error> {
+        Ok(without_record(async { self.place().await?.read().await }.await)?.map(|(info, _)| info))
+    }
+
+    /// Waits for the oldest tick that is not done, and that this process is to send.
+    async fn wait(&mut self) -> Result<WallTime, Error> {
+        loop {
+            let at = self.upcoming().await?;
+            let left = at.since(self.now().await?);
+            if !left.is_zero() {
+                sleep(left.min(SLEEP_MAX)).await;
+            } else if self
+                .record()
+                .await?
+                .is_some_and(|it| it.state == ScheduleState::Paused || !it.is_held)
+            {
+                self.done_until = Some(at);
+            } else {
+                return Ok(at);
+            }
+        }
     }
 
     async fn wait_and_send(&mut self) -> Result<Tick, Error> {
-        let mut at = self.upcoming().await?;
-        while let left = at.since(self.now().await?)
-            && !left.is_zero()
-        {
-            sleep(left.min(SLEEP_MAX)).await;
-            at = self.oldest_open().await?;
-        }
+        let at = self.wait().await?;
         let (now, ttl) = (self.now().await?, self.message.delivery.ttl);
         let age_max = AGE_MAX.min(ttl.unwrap_or(Duration::MAX));
         if now.since(at) >= age_max {
@@ -241,6 +300,10 @@ impl Schedule {
         let mut message = self.message_of(at);
         message.delivery.ttl = ttl.map(|ttl| ttl - now.since(at));
         let receipt = self.producer.enqueue_within(message, AGE_MAX / 2).await?.await?;
+        if let Err(error) = self.hold(Some(at)).await {
+            // The next process sends this tick again, and its name keeps it out.
+            tracing::warn!(address = %self.address, %error, "a tick was stored, but not recorded");
+        }
         self.done_until = Some(at);
         Ok(Tick::Stored(at, receipt))
     }
@@ -282,13 +345,24 @@ impl Schedule {
     }
 }
 
+/// `None` if the cluster keeps no record of this schedule for this principal: it has an earlier data
+/// format or no room, or the record is another principal's. The schedule ticks all the same.
+fn without_record<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    use Code::*;
+    match result {
+        Err(Error::Failed {
+            code:
+                Version | NoSuchJob | NoSuchAddress | NotAllowed | Limit | BadDelivery | TooLarge
+                | StorageQuota | MemoryFull | DiskFull,
+            ..
+        }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Whether the same tick can succeed later.
 fn can_pass(error: &Error) -> bool {
-    match error {
-        Error::Failed { code, .. } => code.is_transient() || *code == Code::Deadline,
-        Error::Unknown { .. } | Error::Unreachable { .. } => true,
-        _ => false,
-    }
+    link::can_pass(error) || matches!(error, Error::Unknown { .. })
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
-    Consumer, DeliveryOptions, Error, Received,
+    BatchId, Callbacks, Consumer, DeliveryOptions, Error, Message, Received,
     hidden::{Hidden, HiddenHeaders},
     jobs::JobEvent,
     message::header,
@@ -63,6 +63,7 @@ pub struct Job {
     pub delivery: DeliveryOptions,
     /// Why the message is a dead letter; empty for other messages.
     pub dead_reason: String,
+    received: Arc<Received>,
 }
 
 impl Job {
@@ -71,7 +72,7 @@ impl Job {
         Position { address: self.address.clone(), shard: self.shard, offset: self.offset }
     }
 
-    pub(crate) fn of(received: &Received) -> Self {
+    pub(crate) fn of(received: &Arc<Received>) -> Self {
         Self {
             id: received.id,
             address: received.address.clone(),
@@ -86,12 +87,61 @@ impl Job {
             published_at: received.published_at,
             delivery: received.delivery,
             dead_reason: received.dead_reason.clone(),
+            received: Arc::clone(received),
         }
     }
 
     /// The value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         header(&self.headers, name)
+    }
+
+    /// Hands in a follow-up, which is stored if the handler returns `Ok`: see [`Received::send`].
+    pub async fn send(&self, message: Message) -> Result<(), Error> {
+        self.received.send(message).await
+    }
+
+    /// As [`Received::send_batch`].
+    pub async fn send_batch(
+        &self,
+        jobs: impl IntoIterator<Item = Message>,
+        callbacks: Callbacks,
+    ) -> Result<BatchId, Error> {
+        self.received.send_batch(jobs, callbacks).await
+    }
+
+    /// As [`Received::batch`].
+    pub fn batch(&self) -> Option<BatchId> {
+        self.received.batch()
+    }
+
+    /// As [`Received::add_to_batch`].
+    pub async fn add_to_batch(&self, message: Message) -> Result<(), Error> {
+        self.received.add_to_batch(message).await
+    }
+
+    /// As [`Received::set_result`].
+    pub fn set_result(&self, result: impl Into<Bytes>) -> Result<(), Error> {
+        self.received.set_result(result)
+    }
+
+    /// As [`Received::progress`].
+    pub async fn progress(&self, progress: impl Into<Bytes>) -> Result<(), Error> {
+        self.received.progress(progress).await
+    }
+
+    /// As [`Received::step`].
+    pub async fn step<F, E>(&self, name: &str, function: impl FnOnce() -> F) -> Result<Bytes, E>
+    where
+        F: Future<Output = Result<Bytes, E>>,
+        E: From<Error>,
+    {
+        self.received.step(name, function).await
+    }
+
+    /// As [`Received::redrives`].
+    pub async fn redrives(&self) -> Result<u32, Error> {
+        self.received.redrives().await
     }
 }
 
@@ -169,7 +219,7 @@ impl Consumer {
     ///
     /// | the handler | the message |
     /// | --- | --- |
-    /// | returns `Ok` | is acknowledged |
+    /// | returns `Ok` | is acknowledged, together with its [follow-ups](Job::send) and its result |
     /// | returns an error | is retried, or becomes a dead letter: see [`JobError`] |
     /// | panics, or exceeds [`Worker::job_timeout`] | is retried |
     /// | is cancelled because its lease is lost | goes to the next consumer |
@@ -194,18 +244,13 @@ impl Consumer {
     /// # let cluster = swarmmq_testing::TestCluster::start().await;
     /// # cluster.send(Message::new("shop.orders", "two apples")).await;
     /// # let (client, stop) = (cluster.connect().await, cluster.settled("shop.orders"));
-    /// let producer = client.producer(Default::default());
     /// let orders = client.subscribe("shop.orders", SubscribeOptions::default()).await?;
-    /// let worker = orders.run(16, move |order| {
-    ///     let producer = producer.clone();
-    ///     async move {
-    ///         let invoice = Message::new("shop.invoices", order.body);
-    ///         producer.send(invoice.dedup_key(order.id.to_string())).await?;
-    ///         Ok(())
-    ///     }
+    /// let worker = orders.run(16, async |order| {
+    ///     order.send(Message::new("shop.invoices", order.body.clone())).await?;
+    ///     Ok(())
     /// });
     /// worker.until(stop).await?;
-    /// # assert_eq!(client.peek("shop.invoices", None).await?.len(), 1);
+    /// # client.subscribe("shop.invoices", Default::default()).await?.next().await.unwrap()?;
     /// # Ok(())
     /// # }
     /// ```
@@ -359,8 +404,8 @@ impl Tasks {
         Self { handler, running: JoinSet::new(), all: HashMap::new() }
     }
 
-    fn start(&mut self, job: JobId, message: &Received) {
-        let Received { id, attempt, .. } = *message;
+    fn start(&mut self, job: JobId, message: &Arc<Received>) {
+        let Received { id, attempt, .. } = **message;
         let (handler, argument) = (Arc::clone(&self.handler), Job::of(message));
         let work = async move {
             let Err(JobError { settlement, detail }) = handler(argument).await else {

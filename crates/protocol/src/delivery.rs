@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::BufMut;
 
 use crate::{
+    job::{BatchId, JobOptions, Membership},
     limits::{DEDUP_WINDOW_MAX, DELAY_MAX},
     order::Order,
     time::WallTime,
@@ -20,6 +21,13 @@ const TTL_KIND: u8 = 3;
 const PRIORITY_KIND: u8 = 4;
 const REPLACES_KIND: u8 = 5;
 const DEDUP_FOR_KIND: u8 = 6;
+const KEEP_KIND: u8 = 7;
+const ATTEMPTS_KIND: u8 = 8;
+const BACKOFF_FIRST_KIND: u8 = 9;
+const BACKOFF_MAX_KIND: u8 = 10;
+const UNIQUE_KIND: u8 = 11;
+const TICK_KIND: u8 = 12;
+const BATCH_KIND: u8 = 13;
 
 /// Which of the ready messages of a group are preferred. Sorted by urgency, the most urgent first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,6 +98,8 @@ pub struct DeliveryOptions {
     /// Its deduplication key is taken for exactly this time, whatever becomes of the message.
     /// `None`: while the message is stored, and then for the window of the address.
     pub dedup_for: Option<Duration>,
+    /// Its record, its attempts and its batch.
+    pub job: JobOptions,
 }
 
 /// Why the options of a message are refused. Nothing was stored. Blame: caller.
@@ -107,6 +117,15 @@ pub enum DeliveryError {
     /// A priority would break the order.
     #[error("a priority needs an address of order key or none, and this one has order total")]
     PriorityInTotalOrder,
+    /// One of the [`JobOptions`] exceeds its limit.
+    #[error(
+        "a job has at most 1000 attempts, pauses for at most 7 days, and keeps its record for at \
+         most 366 days"
+    )]
+    JobOutOfRange,
+    /// The two say different things about its name.
+    #[error("the name of a unique job cannot be taken for a fixed time")]
+    UniqueForFixedTime,
 }
 
 impl DeliveryOptions {
@@ -143,6 +162,10 @@ impl DeliveryOptions {
             Err(DeliveryError::DedupTooLong)
         } else if self.priority != Priority::Normal && order == Order::Total {
             Err(DeliveryError::PriorityInTotalOrder)
+        } else if !self.job.is_in_range() {
+            Err(DeliveryError::JobOutOfRange)
+        } else if self.job.is_unique && self.dedup_for.is_some() {
+            Err(DeliveryError::UniqueForFixedTime)
         } else {
             Ok(delay)
         }
@@ -159,14 +182,27 @@ impl DeliveryOptions {
         let priority = priority.map(|it| (PRIORITY_KIND, it.to_u8().into()));
         let ttl = self.ttl.map(|ttl| (TTL_KIND, millis(ttl)));
         let dedup_for = self.dedup_for.map(|time| (DEDUP_FOR_KIND, millis(time)));
+        let job = [
+            (KEEP_KIND, self.job.keep_s),
+            (ATTEMPTS_KIND, self.job.attempts_max),
+            (BACKOFF_FIRST_KIND, self.job.backoff_first_ms),
+            (BACKOFF_MAX_KIND, self.job.backoff_max_ms),
+            (UNIQUE_KIND, self.job.is_unique.into()),
+            (TICK_KIND, self.job.is_tick.into()),
+        ];
+        let job = job.into_iter().filter(|(_, value)| *value > 0);
         [due, ttl, priority, self.replaces.then_some((REPLACES_KIND, 1)), dedup_for]
             .into_iter()
             .flatten()
+            .chain(job.map(|(kind, value)| (kind, value.into())))
     }
 
     /// Bytes of the options field of a header, with its length. 0: it has none.
     pub(crate) fn encoded_bytes(&self) -> usize {
-        if self.is_default() { 0 } else { 1 + self.fields().count() * FIELD_BYTES }
+        if self.is_default() {
+            return 0;
+        }
+        1 + self.fields().count() * FIELD_BYTES + self.job.batch.map_or(0, |_| 2 + BATCH_BYTES)
     }
 
     pub(crate) fn put(&self, out: &mut impl BufMut) {
@@ -178,6 +214,11 @@ impl DeliveryOptions {
             out.put_slice(&[kind, 8]);
             out.put_u64(value);
         }
+        if let Some(Membership { batch, generation }) = self.job.batch {
+            out.put_slice(&[BATCH_KIND, BATCH_BYTES as u8]);
+            out.put_slice(&batch.0);
+            out.put_u32(generation);
+        }
     }
 
     /// Reads options whose lengths were checked. What this version does not understand is ignored.
@@ -186,7 +227,11 @@ impl DeliveryOptions {
         while let [kind, length, rest @ ..] = bytes {
             let (value, rest) = rest.split_at(usize::from(*length));
             bytes = rest;
+            if *kind == BATCH_KIND {
+                options.job.batch = read_membership(value);
+            }
             let Ok(value) = value.try_into().map(u64::from_be_bytes) else { continue };
+            let small = u32::try_from(value).unwrap_or(u32::MAX);
             match *kind {
                 DELAY_KIND => options.due = Some(Due::After(Duration::from_millis(value))),
                 AT_KIND => options.due = Some(Due::At(WallTime(value))),
@@ -197,12 +242,27 @@ impl DeliveryOptions {
                 }
                 REPLACES_KIND => options.replaces = value == 1,
                 DEDUP_FOR_KIND => options.dedup_for = Some(Duration::from_millis(value)),
+                KEEP_KIND => options.job.keep_s = small,
+                ATTEMPTS_KIND => options.job.attempts_max = small,
+                BACKOFF_FIRST_KIND => options.job.backoff_first_ms = small,
+                BACKOFF_MAX_KIND => options.job.backoff_max_ms = small,
+                UNIQUE_KIND => options.job.is_unique = value == 1,
+                TICK_KIND => options.job.is_tick = value == 1,
                 _ => {}
             }
         }
         options
     }
 }
+
+fn read_membership(value: &[u8]) -> Option<Membership> {
+    let (batch, generation) = value.split_first_chunk()?;
+    let generation = u32::from_be_bytes(generation.try_into().ok()?);
+    Some(Membership { batch: BatchId(*batch), generation })
+}
+
+/// The id of a batch, and a generation.
+const BATCH_BYTES: usize = 20;
 
 /// Kind, length and a value of eight bytes.
 const FIELD_BYTES: usize = 10;
@@ -224,6 +284,15 @@ mod tests {
                 priority: Priority::Low,
                 replaces: true,
                 dedup_for: Some(2 * SECOND),
+                job: JobOptions {
+                    keep_s: 7,
+                    attempts_max: 8,
+                    backoff_first_ms: 9,
+                    backoff_max_ms: 10,
+                    is_unique: true,
+                    is_tick: true,
+                    batch: Some(Membership { batch: BatchId([11; 16]), generation: 12 }),
+                },
             };
             let mut bytes = Vec::new();
             options.put(&mut bytes);

@@ -309,6 +309,12 @@ impl<'a> Row<'a> {
         self.trace().is_some_and(|trace| trace[TRACE_BYTES - 1] & 1 == 1)
     }
 
+    /// Whether it has any [options](Row::options).
+    #[inline]
+    pub fn has_options(self) -> bool {
+        self.flags() & FLAG_OPTIONS != 0
+    }
+
     /// Delay, time to live and priority.
     #[inline]
     pub fn options(self) -> DeliveryOptions {
@@ -461,6 +467,14 @@ impl Batch {
     pub fn singles(&self) -> impl Iterator<Item = Self> {
         let single = |row: Row<'_>| Self::new(self.head.clone(), self.rows.slice_ref(row.0));
         self.rows().map(move |row| single(row).expect("it was checked"))
+    }
+
+    /// Its first message under another sequence, from 1 to [`SEQUENCE_MAX`]. That turns the
+    /// template of a schedule into a tick, and back.
+    pub fn renumbered(&self, sequence: Sequence) -> Self {
+        let mut row = BytesMut::from(self.first().bytes());
+        row[4..10].copy_from_slice(&sequence.0.to_be_bytes()[2..]);
+        Self::new(self.head.clone(), row.freeze()).expect("only its sequence is new")
     }
 
     /// The same batch in memory of its own. A slice keeps the whole buffer alive that it is from.

@@ -183,6 +183,12 @@ codes! {
     PositionGone = 110, "position_gone";
     /// The position is one of another address.
     ForeignPosition = 111, "foreign_position";
+    /// The cluster knows no such job, batch or schedule.
+    NoSuchJob = 160, "no_such_job";
+    /// The job has ended without a result: it is dead, cancelled or expired.
+    JobFailed = 161, "job_failed";
+    /// The job has ended, and its record has expired or was never kept.
+    RecordGone = 162, "record_gone";
     /// The other end sent a code of a later release. No node sends this one.
     Unrecognized = 65535, "unrecognized";
 }

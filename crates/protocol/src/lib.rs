@@ -21,6 +21,7 @@ pub mod frame;
 pub mod generation;
 pub mod handshake;
 pub mod id;
+pub mod job;
 pub mod key_pair;
 pub mod limits;
 pub mod mac;

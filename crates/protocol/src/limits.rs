@@ -167,6 +167,42 @@ pub const DELAY_MAX: Duration = Duration::from_hours(366 * 24);
 /// Shortest idle time after which an address can expire. Nodes report its use several times in it.
 pub const ADDRESS_IDLE_MIN: Duration = Duration::from_secs(10);
 
+/// Longest time for which the record of a job stays after its end.
+pub const RECORD_KEPT_MAX: Duration = Duration::from_hours(366 * 24);
+/// Failed attempts that a record lists: the latest ones.
+pub const RECORD_ATTEMPTS_MAX: usize = 16;
+/// Time after the end of its record for which a job is still known to have existed.
+pub const EXPIRED_RECORD_KNOWN: Duration = Duration::from_hours(7 * 24);
+/// Most attempts that one message can have as its own setting.
+pub const JOB_ATTEMPTS_MAX: u32 = 1000;
+/// A result, a progress, the result of a step or the template of a schedule, in bytes, before
+/// encryption.
+pub const ATTACHMENT_BYTES_MAX: usize = 1 << 20;
+/// Steps of one job.
+pub const STEPS_MAX: usize = 1024;
+/// Follow-ups of one job.
+pub const FOLLOW_UPS_MAX: usize = 4096;
+/// Follow-ups and result of one job together, in bytes, with about 200 for each beside its content.
+pub const COMPLETION_BYTES_MAX: usize = 3 << 20;
+/// Follow-ups that wait in one shard for one address.
+pub const OUTBOX_MESSAGES_MAX: u64 = 100_000;
+/// Sealed bytes of those.
+pub const OUTBOX_BYTES_MAX: u64 = 256 << 20;
+/// Batches in one shard that have not ended.
+pub const BATCHES_MAX: u64 = 20_000;
+/// Ended batches that one shard remembers.
+pub const ENDED_BATCHES_MAX: usize = 10_000;
+/// Longest time for which it remembers one.
+pub const ENDED_BATCH_KEPT: Duration = Duration::from_hours(7 * 24);
+/// Time without a sign of its creator after which a batch that is not closed fails.
+pub const BATCH_SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Schedules in one shard.
+pub const SCHEDULES_MAX: u64 = 32_768;
+/// Longest name or cron expression of a schedule, in bytes.
+pub const SCHEDULE_TEXT_BYTES_MAX: usize = 200;
+/// Time within which a schedule makes up for ticks, unless it has another one.
+pub const CATCH_UP: Duration = Duration::from_hours(1);
+
 /// Longest ciphertext with tag under a limit of `plaintext` bytes.
 pub const fn ciphertext_bytes_max(plaintext: usize) -> usize {
     plaintext + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES

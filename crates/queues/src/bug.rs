@@ -177,6 +177,22 @@ pub enum Bug {
     PublishToIdleAddress,
     /// Take an address without consumers for idle, although it has messages.
     ExpireFilledAddress,
+    /// Store the follow-ups of an attempt that has lost its lease.
+    CompleteWithoutLease,
+    /// Store relayed follow-ups whatever mark they continue.
+    TakeRelayedTwice,
+    /// Record a job that its group has given up as a success.
+    RecordDeadAsSucceeded,
+    /// Forget the steps of a job when an attempt fails.
+    ForgetStepsAtRetry,
+    /// Leave the jobs that other jobs add out of the count of their batch.
+    OverlookAddedJobs,
+    /// Store a tick twice while the one before it waits.
+    StoreTickTwice,
+    /// Let the successor of a unique job run beside it.
+    RunSuccessorAtOnce,
+    /// Give a message the attempts of its address, although it has its own.
+    IgnoreOwnAttempts,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -267,6 +283,14 @@ pub const ALL: &[Bug] = &[
     Bug::ExpireWithOneLetter,
     Bug::PublishToIdleAddress,
     Bug::ExpireFilledAddress,
+    Bug::CompleteWithoutLease,
+    Bug::TakeRelayedTwice,
+    Bug::RecordDeadAsSucceeded,
+    Bug::ForgetStepsAtRetry,
+    Bug::OverlookAddedJobs,
+    Bug::StoreTickTwice,
+    Bug::RunSuccessorAtOnce,
+    Bug::IgnoreOwnAttempts,
 ];
 
 /// The planted bugs of one run.

@@ -7,7 +7,7 @@ use swarmmq_codec::variants;
 use swarmmq_protocol::{
     envelope::Batch,
     frame::LeaseName,
-    id::{Address, Attempt, GroupName, LaneName, Offset, Sequence},
+    id::{Address, Attempt, DedupHash, GroupName, LaneName, Offset, Sequence},
     limits::SEQUENCE_MAX,
     order::Order,
     shard_set::ShardSet,
@@ -16,6 +16,7 @@ use swarmmq_protocol::{
 use crate::{
     clock::Doubt,
     group::bounds::Bounds,
+    job_event::JobEvent,
     lease::{Holder, ReceiptUse, Returned, Take},
     moves::{AddressMove, MoveStep},
     owner::Owner,
@@ -296,6 +297,8 @@ variants! {
             /// What this shard does.
             step: MoveStep,
         } = 27,
+        /// A change of follow-ups, records, batches or schedules.
+        Job(Box<JobEvent>) = 60,
         /// Time passed: messages, producers or deduplication keys can be old enough to remove.
         Ticked = 28,
         /// The cluster's time stepped, or its doubts changed. After a step back, the stamp of this
@@ -317,7 +320,8 @@ impl Event {
             Self::ReceiptUsed { usage, .. } => usage.format(),
             Self::GroupCreated { start: Start::Position(_), .. }
             | Self::GroupRepositioned { start: Start::Position(_), .. }
-            | Self::Activated(_) => format::FOURTH,
+            | Self::Activated(_)
+            | Self::Job(_) => format::FOURTH,
             Self::Opened(_)
             | Self::Closed(_)
             | Self::Skipped { .. }
@@ -374,9 +378,25 @@ impl Event {
             | Self::DeadLettersPurged { address, .. }
             | Self::Activated(Activations { address, .. })
             | Self::Cancelled(MessageRef { address, .. }) => Some((address, true)),
+            Self::Job(event) => match &**event {
+                JobEvent::Completed { lease, .. } => Some((&lease.address, false)),
+                JobEvent::Interrupted(message) => Some((&message.address, true)),
+                _ => None,
+            },
             // Checkouts, pulls, purges and ticks count by themselves.
             _ => None,
         }
+    }
+
+    /// The deduplication keys of the messages that it can store in a queue.
+    pub fn names(&self) -> impl Iterator<Item = DedupHash> {
+        let (published, of_jobs) = match self {
+            Self::Published { batch, .. } => (Some(batch), None),
+            Self::Job(event) => (None, Some(event.arrivals().map(|it| &it.batch))),
+            _ => (None, None),
+        };
+        let batches = published.into_iter().chain(of_jobs.into_iter().flatten());
+        batches.flat_map(Batch::detailed_rows).filter_map(|row| row.dedup())
     }
 
     /// Catalog revision up to which the event removes something; 0 if it removes nothing.
@@ -385,5 +405,11 @@ impl Event {
             Self::QueueRemoved { revision, .. } | Self::GroupRemoved { revision, .. } => *revision,
             _ => 0,
         }
+    }
+}
+
+impl From<JobEvent> for Event {
+    fn from(event: JobEvent) -> Self {
+        Self::Job(Box::new(event))
     }
 }

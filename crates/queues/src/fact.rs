@@ -14,6 +14,7 @@ use swarmmq_protocol::{
 use crate::{
     clock::Step,
     index::MessageIndex,
+    job_event::JobFact,
     lease::{Cause, Holder},
     message::Excerpt,
     queue::Queue,
@@ -63,6 +64,8 @@ pub enum Fact {
     Deleted(Box<Deletion>),
     /// The time has stepped, or its doubts have changed. Any deadline may have moved.
     ClockSet(Vec<Step>),
+    /// Something about jobs that the leader must act on.
+    Job(JobFact),
 }
 
 /// Who has asked for leases.

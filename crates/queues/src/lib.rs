@@ -6,7 +6,7 @@
 //!
 //! The modules are layers, and each knows only those before it:
 //! 1. values: [`message`], [`lease`], [`settings`], [`clock`], and what they consist of
-//! 2. tables: the [`index`] of messages, [`producers`], [`dedup_keys`]
+//! 2. tables: the [`index`] of messages, [`producers`], [`dedup_keys`], [`jobs`]
 //! 3. a [`group`]: what it wants, who holds it, and what comes next
 //! 4. a [`queue`]: the messages and groups of one address; the `recent_acks` of all
 //! 5. [`event`] and [`fact`], and the [`state`] that leads from one to the other
@@ -21,6 +21,9 @@ pub mod event;
 pub mod fact;
 pub mod group;
 pub mod index;
+pub mod job_details;
+pub mod job_event;
+pub mod jobs;
 pub mod lease;
 pub mod lease_map;
 pub mod message;
@@ -31,6 +34,7 @@ pub mod payload;
 pub mod producers;
 pub mod queue;
 mod recent_acks;
+pub mod relay;
 pub mod settings;
 pub mod share;
 pub mod snapshot;

@@ -2,8 +2,8 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use bytes::{BufMut, Bytes};
-use swarmmq_codec::{DecodeError, Reader, Source, put_name, put_text, record};
+use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_codec::{DecodeError, Field, Reader, Source, put_name, put_text, record};
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::{Batch, Head},
@@ -13,6 +13,7 @@ use swarmmq_protocol::{
 
 use crate::{
     clock::{Horizon, deadline},
+    job_details::{JobDetails, Tracking},
     owner::Owner,
     payload::{Live, Position},
 };
@@ -89,6 +90,8 @@ pub struct Message {
     pub priority: Priority,
     /// `None`: it has neither a delay nor a time to live.
     pub timing: Option<Box<Timing>>,
+    /// `None`: it uses none of the features of jobs.
+    pub job: Option<Arc<JobDetails>>,
 }
 
 impl Live {
@@ -115,6 +118,7 @@ impl Message {
             sequence,
             priority: Priority::Normal,
             timing: None,
+            job: None,
         }
     }
 
@@ -128,6 +132,19 @@ impl Message {
     #[inline]
     pub fn id(&self) -> MessageId {
         self.head.lane.message(self.sequence)
+    }
+
+    /// What travels with it as a job. For most messages that is the default.
+    pub fn tracking(&self) -> Tracking {
+        match self.job.as_deref() {
+            Some(JobDetails::Tracked(tracking)) => *tracking,
+            _ => Tracking::default(),
+        }
+    }
+
+    pub(crate) fn set_tracking(&mut self, tracking: Tracking) {
+        self.job =
+            (tracking != Tracking::default()).then(|| Arc::new(JobDetails::Tracked(tracking)));
     }
 
     /// The message as a batch of one. `None`: `row` is not its row.
@@ -155,9 +172,15 @@ impl Message {
     }
 
     /// Appends a byte of flags, and the optional fields that it names.
-    pub(crate) fn put_details(&self, out: &mut impl BufMut, offset: u64) {
+    pub(crate) fn put_details(&self, out: &mut BytesMut, offset: u64) {
         let moved = self.accepted_as.0 != offset;
-        let present = [self.key.is_some(), self.dead.is_some(), moved, self.timing.is_some()];
+        let present = [
+            self.key.is_some(),
+            self.dead.is_some(),
+            moved,
+            self.timing.is_some(),
+            self.job.is_some(),
+        ];
         let flags = present.iter().enumerate().map(|(bit, set)| u8::from(*set) << bit).sum::<u8>();
         out.put_u8(flags | self.priority.to_u8() << 5 | u8::from(self.is_redriven) << 7);
         if let Some(key) = self.key {
@@ -168,10 +191,11 @@ impl Message {
             out.put_slice(&self.accepted_as.0.to_be_bytes());
         }
         self.timing.iter().for_each(|timing| timing.put(out));
+        self.job.as_deref().into_iter().for_each(|job| job.put(out));
     }
 
     /// Adds what [`Message::put_details`] has written to a plain message.
-    pub(crate) fn read_details(&mut self, r: &mut Reader<impl Source>) -> Result<(), DecodeError> {
+    pub(crate) fn read_details(&mut self, r: &mut Reader) -> Result<(), DecodeError> {
         let flags = r.u8()?;
         if flags & 1 != 0 {
             self.key = Some(KeyHash(r.array()?));
@@ -186,7 +210,7 @@ impl Message {
             self.timing = Some(Box::new(Timing::read(r)?));
         }
         if flags & 16 != 0 {
-            return Err(DecodeError::Invalid("flags of a message"));
+            self.job = Some(Arc::new(JobDetails::read(r)?));
         }
         self.is_redriven = flags & 128 != 0;
         let priority = Priority::from_u8(flags >> 5 & 3);

@@ -54,6 +54,8 @@ variants! {
         KeysDoNotFit = 6,
         /// The new shard did not confirm the deduplication keys in time.
         NoResponse = 7,
+        /// It has records of jobs or schedules, or is set to keep records. From data format 4 on.
+        Jobs = 8,
     }
 }
 

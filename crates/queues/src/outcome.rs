@@ -6,6 +6,8 @@ use swarmmq_protocol::{
     id::{MessageId, Offset},
 };
 
+use crate::relay::Standing;
+
 variants! {
     /// Result of one event.
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +20,8 @@ variants! {
         Placed(Vec<PlacedRun>) = 3,
         /// Refused; nothing changed.
         Refused(Code) = 4,
+        /// Where the target of a stream stands. From data format 4 on.
+        Relayed(Standing) = 5,
     }
 }
 

@@ -313,6 +313,12 @@ impl Producers {
         Some((address, known.offset_of(id.sequence)?))
     }
 
+    /// The address of the lane of `id`. Cost: O(lanes of its producer).
+    pub(crate) fn address_of(&self, id: MessageId) -> Option<&Address> {
+        let own = self.known.range(start_of(id.producer)).take_while(|(it, _)| it.0 == id.producer);
+        { own }.find(|(_, it)| (it.epoch, it.id) == (id.epoch, id.lane)).map(|((_, of), _)| of)
+    }
+
     /// Opens a lane. Succeeds too if it is open already.
     ///
     /// * `times`: the time of the shard, and that up to which deletions may act.

@@ -46,7 +46,8 @@ impl Usage {
     pub fn of(message: &Message) -> Self {
         let memory_bytes =
             if message.dead.is_some() { DEAD_LETTER_MEMORY_BYTES } else { MESSAGE_MEMORY_BYTES };
-        Self { memory_bytes, stored_bytes: message.length.into() }
+        let of_job = message.job.as_ref().map_or(0, |job| job.extra_bytes());
+        Self { memory_bytes: memory_bytes + of_job, stored_bytes: message.length.into() }
     }
 }
 

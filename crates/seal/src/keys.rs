@@ -229,6 +229,13 @@ impl Keys {
         Some((id, reply_secret(&key, &shared)))
     }
 
+    /// The latest epoch of `sender` that has a key for `address`, and that key.
+    pub(crate) fn of_sender(&self, sender: &str, address: &Address) -> Option<(KeyId, Secret)> {
+        let key_in = |id: &KeyId| Some((*id, find(&self.0.epochs.get(id)?.1, address.as_str())?));
+        let mut its = self.0.epochs.iter().rev().filter(|(_, (of, _))| &**of == sender);
+        self.0.current.get(sender).and_then(key_in).or_else(|| its.find_map(|(id, _)| key_in(id)))
+    }
+
     /// The sender of an epoch.
     pub(crate) fn sender(&self, id: KeyId) -> Option<&Arc<str>> {
         self.0.epochs.get(&id).map(|(sender, _)| sender)
@@ -248,7 +255,8 @@ impl Keys {
     }
 
     /// The key with which all senders hash the keys of messages to `address`. It never changes,
-    /// except for replies. `None`: this principal may neither publish there nor administer it.
+    /// except for replies. `None`: this principal may neither publish there nor administer it,
+    /// nor consume there in key scheme 2.
     pub fn routing_key(&self, address: &Address) -> Option<MacKey> {
         let key = match address.reply_parts() {
             None => find(&self.0.routing, address.as_str())?,

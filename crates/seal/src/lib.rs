@@ -10,6 +10,7 @@
 //!
 //! Not here: clocks, random number generators and sockets. Callers pass time and randomness in.
 
+pub mod attachment;
 mod compression;
 mod derive;
 mod grantees;
@@ -27,6 +28,7 @@ mod nonce_hunt;
 mod plaintext;
 mod readers;
 mod seal;
+mod tick;
 #[cfg(test)]
 mod vectors;
 #[cfg(test)]
@@ -45,4 +47,4 @@ pub use master_key::{ClusterKeys, MasterKey, RosterError, Rotation, Space};
 pub use node_keyring::{NodeKey, NodeKeyring, StepError};
 pub use plaintext::{ContentError, Opened, Origin, UserHeader};
 pub use readers::new_reader_prefixes;
-pub use seal::{Draft, OpenError, Opener, SealError, Sealer};
+pub use seal::{Draft, OpenError, Opener, SealError, Sealer, check_content};

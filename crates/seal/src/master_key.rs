@@ -540,9 +540,12 @@ impl MasterKey {
                 let readers = grantees.readers(&prefix, random);
                 boxed.grantees.push((readers.number, Some(prefix), readers.key.clone()));
             }
-            // An administrator names the messages of others by their deduplication keys.
-            let named = [Verb::Publish, Verb::Admin].map(|verb| member.rules.prefixes(verb));
-            for prefix in std::collections::BTreeSet::from_iter(named.into_iter().flatten()) {
+            // Administrators and consumers name the messages of others by their deduplication keys.
+            let has_records = roster.contents.edition.scheme.is_some();
+            let verbs = [Verb::Publish, Verb::Admin].into_iter();
+            let verbs = verbs.chain(has_records.then_some(Verb::Consume));
+            let named = verbs.map(|verb| member.rules.prefixes(verb));
+            for prefix in std::collections::BTreeSet::from_iter(named.flatten()) {
                 boxed.routing.push((prefix.clone(), below(&routing, &prefix)));
             }
             boxed.replies = self.reply_keys(secrets, &roster.contents, name);

@@ -17,6 +17,7 @@ use swarmmq_protocol::{
         Address, DedupHash, KeyHash, KeyId, KeyRenewal, LaneId, LaneName, ProducerEpoch,
         ProducerId, Salt, Sequence,
     },
+    job::TEMPLATE_SEQUENCE,
     key_pair::AgreementKey,
     limits::{KEY_BYTES_MAX, SEQUENCE_MAX, TAG_BYTES},
     mac::{self, MacKey},
@@ -29,6 +30,7 @@ use crate::{
     key_schedule::{KeyLimits, KeySchedule, NoMoreKeys},
     keys::Keys,
     plaintext::{ContentError, Opened, Origin, Plaintext, UserHeader},
+    tick,
 };
 
 /// Addresses of which a sealer keeps the routing key.
@@ -72,6 +74,26 @@ impl<'a> Draft<'a> {
         let Self { key, headers, origin, body, .. } = *self;
         Plaintext { key, headers, origin, body, is_compressed: false }
     }
+}
+
+#[inline]
+fn check_dedup_key(key: Option<&[u8]>, options: &DeliveryOptions) -> Result<(), ContentError> {
+    let needs_one = options.replaces || options.dedup_for.is_some() || options.job.is_unique;
+    match key.or(needs_one.then_some(&[])).map(<[u8]>::len) {
+        None | Some(1..=KEY_BYTES_MAX) => Ok(()),
+        Some(bytes) => Err(ContentError::DedupKey { bytes, max: KEY_BYTES_MAX }),
+    }
+}
+
+/// Fails as [`Sealer::seal`] would for a message with this key, deduplication key and headers.
+pub fn check_content(
+    (key, dedup_key): (Option<&[u8]>, Option<&[u8]>),
+    headers: &[UserHeader],
+    options: &DeliveryOptions,
+) -> Result<(), SealError> {
+    check_dedup_key(dedup_key, options)?;
+    Plaintext { key, headers, origin: None, body: &[], is_compressed: false }.bytes()?;
+    Ok(())
 }
 
 /// What seals the messages of one lane while their key stays the same.
@@ -222,14 +244,7 @@ impl Sealer {
     /// * Cost: about 0.1 us, and 0.2 us for each KiB. It allocates only for a new head, and for
     ///   compression.
     pub fn seal(&mut self, draft: &Draft<'_>, rows: &mut BytesMut) -> Result<Arc<Head>, SealError> {
-        let needs_one = draft.options.replaces || draft.options.dedup_for.is_some();
-        if let Some(dedup_key) = draft.dedup_key.or(needs_one.then_some(&[]))
-            && !(1..=KEY_BYTES_MAX).contains(&dedup_key.len())
-        {
-            return Err(
-                ContentError::DedupKey { bytes: dedup_key.len(), max: KEY_BYTES_MAX }.into()
-            );
-        }
+        check_dedup_key(draft.dedup_key, &draft.options)?;
         let mut plaintext = draft.plaintext();
         let mut text_bytes = plaintext.bytes()?;
         let compressed = draft.compress.then(|| compression::compress(draft.body)).flatten();
@@ -352,11 +367,38 @@ impl Opener {
     ///
     /// * A node that mixes up addresses, by mistake or on purpose, is detected. Dead letters are
     ///   encrypted for their original address.
+    /// * A tick of a schedule opens only if its template has planned it.
     /// * Caches a session key only after it has decrypted a message, so that forged messages cannot
     ///   evict keys in use.
     /// * Cost: one buffer for all messages, which lives as long as any of them. About 0.1 us for
     ///   each, and 0.2 us for each KiB.
     pub fn open_all(
+        &mut self,
+        address: &Address,
+        batch: &Batch,
+        opened: &mut Vec<Opened>,
+    ) -> Result<(), OpenError> {
+        let first = batch.first();
+        if !(first.has_options() && first.options().job.is_tick) {
+            return self.open_rows(address, batch, opened);
+        }
+        let template = self.open_template(address, &batch.renumbered(TEMPLATE_SEQUENCE))?;
+        opened.push(tick::at(template, WallTime(first.sequence().0)).ok_or(OpenError::Forged)?);
+        if batch.count() == 1 { Ok(()) } else { Err(OpenError::Forged) }
+    }
+
+    /// Decrypts the template of a schedule, with the headers that only a template has.
+    pub fn open_template(
+        &mut self,
+        address: &Address,
+        single: &Batch,
+    ) -> Result<Opened, OpenError> {
+        let mut opened = Vec::with_capacity(1);
+        self.open_rows(address, single, &mut opened)?;
+        Ok(opened.swap_remove(0))
+    }
+
+    fn open_rows(
         &mut self,
         address: &Address,
         batch: &Batch,

@@ -22,7 +22,7 @@ use swarmmq_protocol::{
     policy::Policy,
     time::{Instant, WallTime},
 };
-use swarmmq_seal::{Draft, KeyLimits, Keys, SealError, Sealer, UserHeader};
+use swarmmq_seal::{Draft, KeyLimits, Keys, Sealer, UserHeader};
 use swarmmq_session::{
     latency_reports::LatencyReports,
     producer::Sealed,
@@ -33,12 +33,13 @@ use tokio::sync::oneshot;
 
 use super::{addresses::Addresses, tags::Tags};
 use crate::{
-    Error, Message, Options, ProducerOptions, Receipt, SendError,
+    Error, Options, ProducerOptions, Receipt, SendError,
     clock::{Clock, SleepMeter, after},
     commands::{Identity, Outgoing, SendReply},
     connection::Connection,
     error::during,
     handover::Tickets,
+    refusals::{check, content_bytes, unsealed},
 };
 
 /// Largest total size of one producer's encrypted messages without an outcome.
@@ -49,8 +50,6 @@ const WINDOW_FACTOR: usize = 2;
 /// Upper limit for the bytes that encryption adds to headers, key and body.
 const SEALING_BYTES_MAX: usize =
     envelope::ROW_HEADER_BYTES_MAX + PLAINTEXT_FRAMING_BYTES_MAX + TAG_BYTES;
-
-const KEY_AND_DEDUP_KEY: &str = "a message to an address with several shards can have a key or a deduplication key, but not both\nnext: leave one out, or use an address with one shard";
 
 const NO_KEY: &str =
     "the node has not sent a valid key for the address; `swarmmq access rotate` makes new ones";
@@ -714,7 +713,7 @@ fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolv
                     trace: *context,
                     compress: options.compress,
                     dedup_key: message.dedup_key.as_deref(),
-                    options: message.delivery,
+                    options: message.options(),
                 };
                 let sealed = check(message, address, &resolved)
                     .and_then(|()| sealer.seal(&draft, rows).map_err(|it| unsealed(it, address)));
@@ -726,38 +725,6 @@ fn submit_to_session(state: &mut State, submission: Submission, resolved: Resolv
             })
         });
     }
-}
-
-fn unsealed(error: SealError, address: &Address) -> Error {
-    let (code, message) = match error {
-        SealError::NoKey if address.is_reserved() => {
-            (Code::NoSuchAddress, "its requester may not send requests any more".to_owned())
-        }
-        SealError::NoKey => (Code::NotAllowed, format!("it may no longer publish to {address}")),
-        error => return Error::Seal(error),
-    };
-    Error::Failed { code, message }
-}
-
-/// Whether `address` takes this message, as far as a client can know.
-fn check(message: &Message, address: &Address, resolved: &Resolved) -> Result<(), Error> {
-    let (bytes, max) = (content_bytes(message), resolved.message_bytes_max as usize);
-    let (code, message) = if bytes > max {
-        let why = "its setting message-bytes";
-        (
-            Code::TooLarge,
-            format!("the message has {bytes} bytes, and {address} takes {max} ({why})"),
-        )
-    } else if message.needs_one_shard() && resolved.shards.len() > 1 {
-        (Code::OrderConflict, KEY_AND_DEDUP_KEY.to_owned())
-    } else if !message.delivery.is_default()
-        && let Err(error) = message.delivery.check(resolved.order)
-    {
-        (Code::BadDelivery, error.to_string())
-    } else {
-        return Ok(());
-    };
-    Err(Error::Failed { code, message })
 }
 
 /// * `outage`: what the gateway cannot serve.
@@ -829,12 +796,6 @@ fn not_sent(outage: Option<&str>) -> Error {
     Error::Failed { code: Code::Deadline, message }
 }
 
-/// Body and headers, which the limit of an address is for.
-fn content_bytes(message: &Message) -> usize {
-    let headers: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    message.body.len() + headers
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -848,6 +809,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
+    use crate::Message;
     use crate::handover::{self, Appender};
 
     const NUMBER: u64 = 7;

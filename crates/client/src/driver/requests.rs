@@ -81,6 +81,7 @@ impl Request {
                 | AdminRequest::Restored { .. }
                 | AdminRequest::Recover { .. } => true,
                 AdminRequest::Access(request) => !request.only_reads(),
+                AdminRequest::Job(request) => request.verb.changes(),
                 AdminRequest::DeadLetters(request) => {
                     !matches!(request, DeadLetterRequest::List { .. })
                 }
@@ -156,6 +157,7 @@ impl Request {
                             | AdminRequest::Group(_)
                             | AdminRequest::BackupCompleted
                             | AdminRequest::MessageActivate(_)
+                            | AdminRequest::Job(_)
                             | AdminRequest::BackupFollowed(_)
                             // It makes the nodes send all clients away, also its own.
                             | AdminRequest::ClockAccept(_)
@@ -179,6 +181,7 @@ impl Request {
         use AdminRequest::{Access, ClockAccept, Group};
         use GroupRequest::Create;
         self.is_about_leases()
+            || matches!(self, Self::Admin(AdminRequest::Job(_), _))
             || matches!(self, Self::Admin(Access(AccessRequest::SetRoster { .. }), _))
             || matches!(self, Self::Admin(Group(Create { start: Some(_), .. }) | ClockAccept(_), _))
     }
@@ -194,6 +197,7 @@ impl Request {
     /// Whether the node counts it among the open operations or peeks of the connection.
     fn needs_place(&self) -> bool {
         matches!(self, Self::Admin(..) | Self::Resolve(..) | Self::Peek(..))
+            && !matches!(self, Self::Admin(AdminRequest::Job(_), _))
     }
 
     /// Whether `response` is about a state that passes by itself, and a further copy does no harm.
@@ -245,8 +249,8 @@ impl Request {
 
 /// Pause before a refused request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Requests that are under way at a time, apart from pulls and receipts. A node would refuse more,
-/// so the others wait here in their order.
+/// Requests that are under way at a time, apart from pulls, receipts and those about jobs. A node
+/// would refuse more, so the others wait here in their order.
 const PLACES_MAX: usize = 256;
 
 struct PendingRequest {

@@ -14,6 +14,7 @@ use swarmmq_admin::{
     dead_letter::{DeadLetterFilter, DeadLetterRequest},
     frame::{Admin, Frame},
     group::{DeathReport, GroupRequest},
+    job::{Completion, JobVerb, RecordQuery, ScheduleWrite},
     message::{MessageQuery, MessageRef},
     request::AdminRequest,
     roster::Member,
@@ -139,6 +140,7 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
             Need::DeadLetters(address)
         }
         AdminRequest::MessageList(query) => need_of_list(query),
+        AdminRequest::Job(request) => need_of_job(&request.verb),
         AdminRequest::MessageInventory(query) => admin_of(&query.address),
         AdminRequest::MessageActivate(activations) => admin_of(&activations.address),
         AdminRequest::ConsumerDied(DeathReport { address, group, .. }) => {
@@ -192,6 +194,46 @@ fn need_of_request(request: &AdminRequest) -> Need<'_> {
         | AdminRequest::GroupGive { .. }
         | AdminRequest::ClosedGroups { .. }
         | AdminRequest::Access(_) => Need::Rule(Verb::Admin, None),
+    }
+}
+
+/// The leader of the shard checks the rest: whose job, batch or schedule it is.
+fn need_of_job(verb: &JobVerb) -> Need<'_> {
+    match verb {
+        JobVerb::CheckTarget(address) => Need::Rule(Verb::Publish, Some(address.as_str())),
+        JobVerb::Complete(Completion { lease, .. }) | JobVerb::Note { lease, .. } => {
+            Need::InGroup(LEASING, &lease.address, &lease.group)
+        }
+        JobVerb::Cancel(MessageRef { address, .. }) | JobVerb::Keep { address, .. } => {
+            admin_of(address)
+        }
+        JobVerb::Record(RecordQuery { address, .. })
+        | JobVerb::Count(address)
+        | JobVerb::PauseSchedule { address, .. }
+        | JobVerb::RemoveSchedule(address, _)
+        | JobVerb::Schedule(address, _) => Need::Any(address.as_str()),
+        JobVerb::WriteSchedule { template, write: ScheduleWrite::Reseal(_), .. } => {
+            admin_of(&template.batch.lane().address)
+        }
+        JobVerb::WriteSchedule { .. } | JobVerb::OpenBatch(_) => Need::Somewhere(Verb::Publish),
+        JobVerb::RenewBatch(_)
+        | JobVerb::CloseBatch { .. }
+        | JobVerb::Batch { .. }
+        | JobVerb::ListKept(_)
+        | JobVerb::Locate(_)
+        | JobVerb::ListSchedules { .. } => Need::Nothing,
+    }
+}
+
+/// The message that a request cancels.
+fn cancelled(request: &AdminRequest) -> Option<&MessageRef> {
+    match request {
+        AdminRequest::MessageCancel(message) => Some(message),
+        AdminRequest::Job(request) => match &request.verb {
+            JobVerb::Cancel(message) => Some(message),
+            _ => None,
+        },
+        _ => None,
     }
 }
 
@@ -425,10 +467,10 @@ impl Clients {
                 Need::InGroup(&[Verb::Settle], &frame.receipt.address, &frame.receipt.group)
             }
             // A producer may take back its own messages.
-            Frame::Admin(Admin(AdminRequest::MessageCancel(MessageRef {
-                id, address, ..
-            }))) if self.may_be(connection, id.producer)
-                && rules.allows(Verb::Publish, Some(address.as_str())) =>
+            Frame::Admin(Admin(request))
+                if let Some(MessageRef { id, address, .. }) = cancelled(request)
+                    && self.may_be(connection, id.producer)
+                    && rules.allows(Verb::Publish, Some(address.as_str())) =>
             {
                 Need::Nothing
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use swarmmq_admin::frame::Frame;
+use swarmmq_admin::{frame::Admin, job, request::AdminRequest};
 use swarmmq_protocol::{
     codec::DecodeError,
     error::{Code, Outcome as MessageOutcome},
@@ -466,7 +467,10 @@ impl Clients {
             self.stray(connection, header.request);
             return;
         }
+        // Requests about jobs come with each job, as settlements do.
+        let is_about_jobs = header.kind == FrameKind::Admin && body.first() == Some(&job::VERB);
         if is_rate_limited(header.kind)
+            && !is_about_jobs
             && !self.admit_request(cx.now.monotonic, connection, body.len())
         {
             let why =
@@ -535,6 +539,7 @@ impl Clients {
                 self.propose_plain(cx, open, shard, Event::Closed(lane));
             }
             Frame::Peek(peek) => self.peek(cx, connection, request, peek),
+            Frame::Admin(Admin(AdminRequest::Job(request))) => self.job(cx, open, *request),
             Frame::Admin(admin) => {
                 self.operate(cx, open, OperationRequest::Admin(admin.0));
             }

@@ -5,6 +5,7 @@ pub(crate) mod confirmations;
 mod connection;
 mod connection_slots;
 mod consumer_info;
+mod jobs;
 mod keys;
 mod leader_watchers;
 mod named_producers;
@@ -111,7 +112,10 @@ impl Clients {
                 self.settled(settlement, &positions, &response)
             }
             Purpose::Peek(of) => self.peeked(of, response),
-            Purpose::Operation(_) | Purpose::Move(_) => {}
+            Purpose::Job { connection, request, .. } => {
+                self.job_responded(connection, request, response, is_unsure);
+            }
+            Purpose::Operation(_) | Purpose::Move(_) | Purpose::Relay(_) => {}
             Purpose::Departure | Purpose::Ignore => {}
         }
     }

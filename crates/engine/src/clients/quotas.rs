@@ -387,6 +387,12 @@ impl Clients {
         }
     }
 
+    /// Whether the principal of `connection` is ahead of its rates.
+    pub(super) fn is_throttled(&self, cx: &Context, connection: ConnectionId) -> bool {
+        let usage = self.name_of(connection).and_then(|name| self.principals.principals.get(name));
+        usage.is_some_and(|usage| usage.paused_until() > cx.now.monotonic)
+    }
+
     /// Counts an accepted frame of `messages` messages against the rates. Later frames wait for it.
     pub(crate) fn charge(
         &mut self,

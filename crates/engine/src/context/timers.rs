@@ -56,6 +56,8 @@ timers! {
     Placement,
     /// The next step in the move of an address.
     Moves,
+    /// Follow-ups, ticks, batches without a creator, old records, and queries that wait.
+    Jobs,
     /// The report of which addresses and groups are in use.
     UseReport,
     /// The expiry of those that are not.

@@ -5,6 +5,7 @@ mod ack_batcher;
 mod admitted;
 mod consumers;
 mod dead_letters;
+mod jobs;
 mod lost;
 mod moves;
 mod peeks;
@@ -51,7 +52,7 @@ use crate::{
 enum Waiting {
     /// A request of this node or of another one.
     Reply(Requester),
-    /// A receipt that ends its lease.
+    /// A receipt or a completion that ends its lease.
     Receipt(Requester),
     /// The messages at these positions in a list of settlements.
     Settle { settlement: u64, positions: Vec<Range<u64>> },
@@ -114,6 +115,7 @@ pub(crate) struct Leader {
     peeks: BTreeMap<u64, PendingPeek>,
     removals: Removals,
     moves: Moves,
+    jobs: jobs::Jobs,
     pub(crate) watches: Watches,
     /// Addresses that producers have used and the local catalog lacks, with the time of the first
     /// attempt.
@@ -226,6 +228,7 @@ impl Leader {
             ShardRequest::Inventory(query) => {
                 self.find(cx, shard, requester, |it, _| it.data().inventory(&query))
             }
+            ShardRequest::Job(by, verb) => self.serve_job(cx, shard, requester, by, *verb),
             ShardRequest::Watch(request) => self.watches.serve(cx, shard, requester, request),
             ShardRequest::Mark => self.inspect(cx, shard, requester, |shard| {
                 Response::Committed(Outcome::Count(shard.state().applied))
@@ -350,6 +353,7 @@ impl Leader {
     pub(crate) fn carry_out(&mut self, cx: &mut Context, shard: ShardIndex, mut work: Work) {
         self.notify_consumers(cx, shard, &mut work);
         let responses = std::mem::take(&mut work.responses);
+        let job_facts = std::mem::take(&mut work.jobs);
         if !work.rounds.is_empty() || !work.reads.is_empty() || work.snapshot.is_some() {
             cx.actions.push(Action::Store { shard, work: Box::new(work) });
         }
@@ -359,6 +363,9 @@ impl Leader {
                 cx.loads.count(cx.shards[shard].id(), taken.len(), bytes);
             }
             self.responded(cx, ticket, response);
+        }
+        if !job_facts.is_empty() {
+            self.follow_jobs(cx, shard, job_facts);
         }
         if let Some(why) = cx.shards[shard].store.stopped()
             && !cx.disk.has_stopped

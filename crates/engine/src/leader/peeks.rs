@@ -140,6 +140,7 @@ impl Leader {
     /// Retries the peeks that wait for a shard's disk reads. Refuses them if the disk is not
     /// readable.
     pub(crate) fn retry_peeks(&mut self, cx: &mut Context, shard: ShardIndex, readable: bool) {
+        self.retry_job_reads(cx, shard);
         let waiting: Vec<u64> = self
             .peeks
             .iter()

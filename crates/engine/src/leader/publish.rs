@@ -1,6 +1,6 @@
 //! Publishing at the leader: the checks that only the leader of a shard can make.
 
-use swarmmq_admin::access::Quota;
+use swarmmq_admin::{access::Quota, format};
 use swarmmq_catalog::{event::CatalogEvent, replicas::node_of};
 use swarmmq_protocol::{
     envelope::{Batch, Row},
@@ -99,6 +99,7 @@ impl Leader {
             return Err(limit.unwrap_or(Code::NotLeader));
         }
         let (lane, bytes) = (batch.lane(), batch.bytes().len());
+        batch.detailed_rows().try_for_each(|row| check_job_options(cx, index, row))?;
         let checked = self.check_address(cx, index, &lane.address, batch.detailed_rows());
         match checked.and_then(|()| self.check_backlog(cx, index, &lane.address)) {
             Err(code @ (Code::BacklogFull | Code::Moved | Code::Moving)) => {
@@ -141,6 +142,39 @@ impl Leader {
         Ok(())
     }
 
+    /// Whether disks and memory have room for more of `owner` beside the queues. With
+    /// `counts_quota` its quota must have too.
+    pub(super) fn check_space(
+        &self,
+        cx: &Context,
+        index: ShardIndex,
+        owner: Option<Owner>,
+        counts_quota: bool,
+    ) -> Result<(), Code> {
+        if !holds_for_majority(cx, index, |node| !cx.has_full_disk(node)) {
+            return Err(Code::DiskFull);
+        }
+        let access = &cx.shards.catalog().access;
+        let principal = owner.filter(|owner| access.names().contains_key(owner));
+        let quota =
+            principal.filter(|_| counts_quota).map(|it| access.quota(it, Quota::StoredBytes));
+        let storage = StorageLimit { quota_bytes: quota.unwrap_or_default(), overdraft_bytes: 0 };
+        self.check_capacity(cx, index, principal, storage)
+    }
+
+    /// Whether `address` has room for follow-ups or a tick. Their senders have paid for them, so no
+    /// quota or share counts: it could be full of these very messages.
+    pub(super) fn check_owed(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        address: &Address,
+    ) -> Result<(), Code> {
+        self.check_address(cx, index, address, std::iter::empty())?;
+        self.check_backlog(cx, index, address)?;
+        self.check_space(cx, index, None, false)
+    }
+
     /// Refuses a batch with `limit`, and says which of its messages are stored already.
     ///
     /// Only the sequences of the first such ones are logged, and no payload. The commit of that
@@ -161,7 +195,8 @@ impl Leader {
         let (seen, mut by_key) = (state.seen(batch), Vec::new());
         let used: u32 = seen.iter().map(|run| run.count).sum();
         let duplicate = |row: Row<'_>| {
-            let key = row.dedup().filter(|_| !row.options().replaces)?;
+            let key =
+                row.dedup().filter(|_| !row.options().replaces && !row.options().job.is_unique)?;
             Some(queue?.duplicate_of(state.holder(time, &lane.address, &key)?))
         };
         for row in batch.rows().skip(used as usize) {
@@ -392,6 +427,23 @@ impl Leader {
         }
         self.propose_all(cx, index, &[Event::Evicted { address: address.clone() }]);
         Ok(())
+    }
+}
+
+/// Refuses options of a job that the data format would ignore, and a batch that no shard counts.
+pub(super) fn check_job_options(cx: &Context, index: ShardIndex, row: Row<'_>) -> Result<(), Code> {
+    if !row.has_options() {
+        return Ok(());
+    }
+    let options = row.options().job;
+    if !options.is_default() && cx.shards[index].format() < format::FOURTH {
+        return Err(Code::Version);
+    }
+    match options.batch {
+        // A duplicate would never be counted.
+        Some(_) if row.dedup().is_some() => Err(Code::BadDelivery),
+        Some(of) => cx.shards.find_data(of.batch.shard()).map(drop),
+        None => Ok(()),
     }
 }
 

@@ -157,6 +157,7 @@ impl Leader {
             Event::Skipped { lane, .. } | Event::Deduplicated { lane, .. } => {
                 return super::publish::check_move(cx, index, &lane.address);
             }
+            Event::Job(event) => return self.admit_relayed(cx, index, event),
             Event::QueueChanged { address, settings } => (address, settings),
             _ => return Ok(()),
         };

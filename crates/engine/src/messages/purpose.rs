@@ -5,12 +5,12 @@ use std::ops::Range;
 use swarmmq_protocol::{
     error::Outcome,
     frame::SettledRun,
-    id::{Address, MessageId, NodeId, ShardId},
+    id::{Address, MessageId, NodeId, ShardId, Term},
     range_map::{RangeMap, count_of},
     time::Instant,
 };
 
-use swarmmq_queues::{moves::AddressMove, owner::Owner};
+use swarmmq_queues::{moves::AddressMove, owner::Owner, relay::Stream};
 use swarmmq_replica::shard::{delivery::SubscriberId, set::ShardIndex};
 
 use super::{io::ConnectionId, peer::GroupKey};
@@ -60,6 +60,14 @@ pub(crate) enum Purpose {
         request: u64,
         _reserved: Reservation,
     },
+    /// A request about jobs.
+    Job {
+        connection: ConnectionId,
+        request: u64,
+        _reserved: Reservation,
+    },
+    /// A step of a stream of follow-ups or counts.
+    Relay(Box<RelayTask>),
     /// A step in the move of an address.
     Move(Box<MoveTask>),
     /// The end of a subscription that the shard has served. It waits for a leader without a time
@@ -67,6 +75,17 @@ pub(crate) enum Purpose {
     Departure,
     /// The response is not needed, for example when a node is to become a member.
     Ignore,
+}
+
+/// What a leader has requested for one of its streams.
+#[derive(Clone, Debug)]
+pub(crate) struct RelayTask {
+    /// The shard that has the stream, and the term in which this node leads it.
+    pub(crate) source: ShardIndex,
+    pub(crate) term: Term,
+    pub(crate) stream: Stream,
+    /// It went to the source itself, which is to forget what its target has.
+    pub(crate) is_confirmation: bool,
 }
 
 /// What a leader does for the move of an address.

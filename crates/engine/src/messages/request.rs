@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use swarmmq_admin::{
-    dead_letter::DeadLetterRequest, export::ExportRequest, message::MessageQuery,
+    dead_letter::DeadLetterRequest, export::ExportRequest, job::JobVerb, message::MessageQuery,
     watch::WatchRequest,
 };
 use swarmmq_codec::variants;
@@ -13,12 +13,14 @@ use swarmmq_protocol::{
     frame::{Peek, SettleItem},
     id::{Address, Attempt, ConsumerId, DedupHash, GroupName, MessageId, Offset},
     order::Order,
+    principal::PrincipalName,
     shard_set::ShardSet,
     time::WallTime,
 };
 
 use swarmmq_catalog::Catalog;
 use swarmmq_queues::{
+    event::Event,
     owner::Owner,
     settings::{Settings, Start},
 };
@@ -130,6 +132,8 @@ variants! {
         List(MessageQuery) = 44,
         /// List all messages of an address. From data format 4 on.
         Inventory(swarmmq_admin::transfer::InventoryQuery) = 60,
+        /// A request about jobs from this principal, or from root. From data format 4 on.
+        Job(Option<PrincipalName>, Box<JobVerb>) = 160,
         /// One step of a watch of the catalog. Only for the cluster shard, from data format 4 on.
         Watch(WatchRequest) = 47,
     }
@@ -169,6 +173,10 @@ impl ShardRequest {
     pub(crate) fn class(&self) -> Class {
         match self {
             Self::Publish(..) => Class::Publish,
+            Self::Job(_, verb) if verb.changes() => Class::Publish,
+            Self::Propose(Command::Queues(Event::Job(event))) if event.has_payloads() => {
+                Class::Publish
+            }
             _ => Class::Settlement,
         }
     }

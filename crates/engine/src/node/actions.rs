@@ -114,6 +114,7 @@ impl Node {
                 self.operations.responded(cx, (id, completed.shard), completed.response)
             }
             Purpose::Move(task) => self.leader.move_responded(cx, *task, &completed.response),
+            Purpose::Relay(task) => self.leader.relay_responded(cx, &task, &completed.response),
             _ => self.clients.completed(cx, completed),
         }
     }
@@ -208,6 +209,9 @@ impl Node {
             self.peers.announce_soon(shard);
             // A new shard or state has no bounds of memory, and must not wait a second for them.
             cx.timers.set(Timer::Grants, cx.now.monotonic);
+            if cx.shards[shard].data().jobs.needs_leader() {
+                cx.timers.set(Timer::Jobs, cx.now.monotonic);
+            }
         }
         self.clients.leader_changed(cx, shard);
         self.operations.wake(cx);

@@ -103,6 +103,7 @@ impl Node {
             Timer::ProbeReplies => self.peers.reply_to_probes(cx),
             Timer::Placement => self.rebalance(),
             Timer::Moves => self.leader.follow_moves(cx),
+            Timer::Jobs => self.leader.continue_jobs(cx),
             Timer::UseReport => {
                 let used = self.clients.expiring_groups(cx);
                 self.operations.report_consumers(cx, used);

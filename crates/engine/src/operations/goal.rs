@@ -324,6 +324,9 @@ fn refuse_move(obstacle: Obstacle) -> Step {
         Obstacle::MinAge => {
             "only an empty address moves, and this one keeps messages for its min-age\nnext: move another address of its shard"
         }
+        Obstacle::Jobs => {
+            "only an empty address moves, and this one has schedules or keeps records of jobs\nnext: move another address of its shard"
+        }
         Obstacle::NoGroup => {
             "only an empty address moves, and this one has messages that no group reads\nnext: start a consumer, or move another address of its shard"
         }

@@ -119,6 +119,7 @@ pub(super) fn goal_of(
             node(NodeEvent::Drained { node: of, draining })
         }
         AdminRequest::NodeOkToStop { node: of, .. } => node(NodeEvent::StopReleased { node: of }),
+        AdminRequest::Job(_) => unreachable!("its gateway passes it to its shard"),
         AdminRequest::NodeDrainIfSafe(_) => unreachable!("it begins with a survey"),
         AdminRequest::NodeRemove { node: of } => {
             check_removal(cx, of).map(|()| node(NodeEvent::Removed { node: of }))?

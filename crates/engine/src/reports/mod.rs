@@ -9,6 +9,7 @@ mod capacity_problems;
 mod clock_problems;
 pub(crate) mod details;
 mod heard;
+mod job_problems;
 pub(crate) mod load;
 pub(crate) mod metric_values;
 pub(crate) mod node_view;

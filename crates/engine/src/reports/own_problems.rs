@@ -35,6 +35,7 @@ pub(crate) fn own_problems(this: &NodeView<'_>) -> Vec<Problem> {
     problems.extend(this.context.generations.problem(this.context.me()));
     problems.extend(disk_problem(this));
     problems.extend(capacity_problems::problems(this.context));
+    problems.extend(super::job_problems::problems(this));
     let cluster = this.context.shards.cluster_shard();
     if cluster.is_serving() {
         problems.extend(crate::views::tables::problems(cluster.catalog(), this.context.now.wall));

@@ -108,6 +108,17 @@ impl<'a> Rights<'a> {
     }
 }
 
+/// Whether `sender` may not publish to `address`. `None`: root, which may.
+pub(crate) fn is_revoked(
+    catalog: &Catalog,
+    sender: Option<&PrincipalName>,
+    address: &Address,
+) -> bool {
+    sender.is_some_and(|name| {
+        !Rights::of_principal(catalog, name).allows(Verb::Publish, Some(address.as_str()))
+    })
+}
+
 /// Whether a client may administrate the whole cluster.
 pub(crate) fn is_admin(catalog: &Catalog, identity: &Identity) -> bool {
     Rights::of_client(catalog, identity).is_none_or(|rules| rules.allows(Verb::Admin, None))

@@ -131,6 +131,7 @@ fn the_code_reads_every_option_as_its_vector_says() {
         priority: Priority::High,
         replaces: true,
         dedup_for: Some(seconds(300)),
+        ..plain
     };
     let expected = [
         plain,

@@ -34,7 +34,7 @@ use self::{
 use crate::{
     message::Message,
     owner::Owner,
-    payload::Position,
+    payload::{Live, Position},
     usage::{Usage, Usages},
 };
 
@@ -273,6 +273,32 @@ impl MessageIndex {
     /// Whether a redrive has stored one of its messages.
     pub(crate) fn has_redriven(&self) -> bool {
         self.counts.redriven > 0
+    }
+
+    /// Whether one of its messages has [`Message::job`].
+    #[inline]
+    pub(crate) fn has_jobs(&self) -> bool {
+        self.counts.jobs > 0
+    }
+
+    /// Shows `each` what its payloads take of segments. Cost: O(chunks + open messages).
+    pub(crate) fn each_live(&self, mut each: impl FnMut(u32, Live)) {
+        for chunk in self.chunks() {
+            match chunk {
+                Chunk::Open(all) => {
+                    all.iter().for_each(|(_, it)| each(it.place.segment, Live::of(it)))
+                }
+                Chunk::Packed(packed) => {
+                    packed.live().iter().for_each(|(at, live)| each(*at, *live))
+                }
+            }
+        }
+    }
+
+    /// The messages whose payloads are in `segment`. Cost: O(chunks + these messages).
+    pub fn in_segment(&self, segment: u32) -> impl Iterator<Item = Indexed<'_>> {
+        let some = self.scan(0, move |chunk| chunk.live().iter().any(|(it, _)| *it == segment));
+        some.filter(move |(_, message)| message.place.segment == segment)
     }
 
     /// Number of packed chunks.

@@ -12,7 +12,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use swarmmq_codec::{DecodeError, Reader, put_number};
+use swarmmq_codec::{DecodeError, Field, Reader, put_number};
 use swarmmq_protocol::{
     delivery::Priority,
     envelope::Head,
@@ -23,6 +23,7 @@ use swarmmq_protocol::{
 
 use super::listing::scatter;
 use crate::{
+    job_details::JobDetails,
     message::{DeadLetter, Message, Timing},
     owner::Owner,
     payload::{Live, NOWHERE, Position},
@@ -54,6 +55,8 @@ const HEAD: u8 = 128;
 const MARKS: u8 = 16;
 const KEY: u8 = 32;
 const DEAD: u8 = 64;
+/// Its [`Message::job`] differs from that of its predecessor. From data format 4 on.
+const JOB: u8 = 128;
 
 // Marks: what a message has, or is. The highest bits are its priority.
 const HAS_KEY: u8 = 1;
@@ -96,8 +99,8 @@ impl Details {
         Self { marks, key: message.key.map_or(self.key, |key| key.0), distances }
     }
 
-    /// Appends what differs from `before`.
-    fn put(&self, out: &mut Vec<u8>, before: &Self, dead: Option<&DeadLetter>) {
+    /// Appends what differs from `before`, and a `job` that differs.
+    fn put(&self, out: &mut Vec<u8>, before: &Self, dead: Option<&DeadLetter>, job: Option<&[u8]>) {
         let start = out.len();
         out.push(0);
         for (bit, (own, before)) in self.distances.into_iter().zip(before.distances).enumerate() {
@@ -114,6 +117,11 @@ impl Details {
             out[start] |= KEY;
             out.extend_from_slice(&self.key);
         }
+        if let Some(job) = job {
+            out[start] |= JOB;
+            put_number(out, job.len() as u64);
+            out.extend_from_slice(job);
+        }
         if let Some(dead) = dead {
             let mut bytes = Vec::with_capacity(64);
             dead.put(&mut bytes);
@@ -123,9 +131,14 @@ impl Details {
         }
     }
 
-    /// Becomes those of the next message. Returns the bytes of its dead letter, if it is one.
+    /// Becomes those of the next message, and so does `job`. Returns the bytes of its dead letter,
+    /// if it is one.
     #[inline]
-    fn read_next<'a>(&mut self, r: &mut Reader<&'a [u8]>) -> Result<&'a [u8], DecodeError> {
+    fn read_next<'a>(
+        &mut self,
+        r: &mut Reader<&'a [u8]>,
+        job: &mut &'a [u8],
+    ) -> Result<&'a [u8], DecodeError> {
         let flags = r.u8()?;
         if flags % MARKS != 0 {
             for (bit, distance) in self.distances.iter_mut().enumerate() {
@@ -139,6 +152,10 @@ impl Details {
         }
         if flags & KEY != 0 {
             self.key = r.array()?;
+        }
+        if flags & JOB != 0 {
+            let length = r.number()?.try_into().map_err(|_| MALFORMED)?;
+            *job = r.slice(length)?;
         }
         if flags & DEAD == 0 {
             return Ok(&[]);
@@ -191,6 +208,8 @@ struct Record<'a> {
     details: Details,
     /// Empty unless it is a dead letter.
     dead: &'a [u8],
+    /// Empty unless it has [`Message::job`].
+    job: &'a [u8],
 }
 
 fn zigzag(difference: u64) -> u64 {
@@ -207,7 +226,15 @@ impl<'a> Record<'a> {
     }
 
     /// Appends the successor of this record, and becomes it.
-    fn put_next(&mut self, out: &mut Vec<u8>, offset: u64, message: &Message, head: u64) {
+    ///
+    /// * `job_before`: the [`Message::job`] of this record, which only reading keeps in it.
+    fn put_next(
+        &mut self,
+        out: &mut Vec<u8>,
+        (offset, message): (u64, &Message),
+        head: u64,
+        job_before: Option<&JobDetails>,
+    ) {
         let Message { place, length, crc, published_at, owner, .. } = *message;
         let sequence = message.sequence.0;
         let place = u64::from(place.segment) << 32 | u64::from(place.offset);
@@ -233,9 +260,11 @@ impl<'a> Record<'a> {
             out.extend_from_slice(&owner.0);
         }
         let details = self.details.of_next(offset, message);
-        if details != self.details || message.dead.is_some() {
+        let job = message.job.as_deref();
+        let new_job = (job != job_before).then(|| job.map(Field::to_bytes).unwrap_or_default());
+        if details != self.details || message.dead.is_some() || new_job.is_some() {
             flags |= DETAILS;
-            details.put(out, &self.details, message.dead.as_deref());
+            details.put(out, &self.details, message.dead.as_deref(), new_job.as_deref());
         }
         if length > 0 {
             out.extend_from_slice(&crc.to_be_bytes());
@@ -282,7 +311,7 @@ impl<'a> Record<'a> {
             self.owner = Owner(r.array()?);
         }
         if flags & DETAILS != 0 {
-            self.dead = self.details.read_next(r)?;
+            self.dead = self.details.read_next(r, &mut self.job)?;
         }
         if self.sequence <= SEQUENCE_MAX { Ok(()) } else { Err(MALFORMED) }
     }
@@ -298,6 +327,10 @@ impl<'a> Record<'a> {
         message.dead = match self.dead {
             [] => None,
             bytes => Some(Box::new(DeadLetter::read(&mut Reader::new(bytes))?)),
+        };
+        message.job = match self.job {
+            [] => None,
+            bytes => Some(Arc::new(JobDetails::from_bytes(Bytes::copy_from_slice(bytes))?)),
         };
         self.details.write_to(message)
     }
@@ -321,6 +354,7 @@ pub(super) struct Counts {
     pub(super) by_priority: [usize; 3],
     stored_anew: usize,
     pub(super) redriven: usize,
+    pub(super) jobs: usize,
 }
 
 impl Counts {
@@ -335,12 +369,20 @@ impl Counts {
         if message.is_redriven {
             add(&mut self.redriven);
         }
+        if message.job.is_some() {
+            add(&mut self.jobs);
+        }
     }
 
     /// The same for all that `other` has counted.
     pub(super) fn count_all(&mut self, other: Self, change: isize) {
-        let own = self.by_priority.iter_mut().chain([&mut self.stored_anew, &mut self.redriven]);
-        let others = other.by_priority.into_iter().chain([other.stored_anew, other.redriven]);
+        let own = self.by_priority.iter_mut().chain([
+            &mut self.stored_anew,
+            &mut self.redriven,
+            &mut self.jobs,
+        ]);
+        let others =
+            other.by_priority.into_iter().chain([other.stored_anew, other.redriven, other.jobs]);
         own.zip(others).for_each(|(own, it)| *own = own.wrapping_add_signed(change * it as isize));
     }
 }
@@ -404,9 +446,11 @@ impl Packed {
         let (mut records, mut record) = (Vec::with_capacity(messages.len() * 8), Record::default());
         let (mut chunk, mut bytes, mut numbers) = (Self::empty(true), vec![0; 2], BTreeMap::new());
         let (mut latest, mut before): (Option<(&Arc<Head>, u64)>, _) = (None, None);
+        let mut job_before = None;
         for (offset, message) in messages {
             if chunk.records.is_multiple_of(BLOCK_MESSAGES) {
                 record = Record::default();
+                job_before = None;
                 chunk.blocks.push((*offset, records.len() as u32));
             }
             latest.take_if(|(head, _)| **head != message.head);
@@ -420,7 +464,8 @@ impl Packed {
                 assert_eq!(*address, head.lane.address, "a queue has messages of one address");
                 if number == 0 { head.put(&mut bytes) } else { head.put_fixed(&mut bytes) }
             }
-            record.put_next(&mut records, *offset, message, number);
+            record.put_next(&mut records, (*offset, message), number, job_before);
+            job_before = message.job.as_deref();
             chunk.add(*offset, message);
             chunk.add_id(message, number, &mut before);
         }

@@ -98,16 +98,6 @@ impl Queue {
         self.messages.chunks().chain(self.delayed.chunks())
     }
 
-    /// The messages whose payloads are in certain segments. Cost: O(chunks + these messages).
-    pub fn in_segments(
-        &self,
-        is_one: impl Fn(u32) -> bool + Copy,
-    ) -> impl Iterator<Item = Indexed<'_>> {
-        let has_any = move |chunk: &Packed| chunk.live().iter().any(|(it, _)| is_one(*it));
-        let some = self.messages.scan(0, has_any).chain(self.delayed.scan(0, has_any));
-        some.filter(move |(_, message)| is_one(message.place.segment))
-    }
-
     /// Changes times or positions of all messages. The caller updates what depends on them.
     pub fn change_all(&mut self, change: impl Fn(&mut Message)) {
         self.messages.change_all(&change);

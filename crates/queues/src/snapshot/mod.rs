@@ -15,16 +15,20 @@ use crate::{
     bug::Bugs,
     dedup_keys::Table,
     index::{Chunk, Listing, Lists, MessageIndex, Packed},
+    jobs::{Indexes, Jobs},
     message::Message,
     owner::Owner,
     payload::{NOWHERE, Position, crc32c},
     queue::{Queue, set::Queues},
-    state::{State, live_segments},
+    state::State,
     usage::Usages,
 };
 
 /// Stands for the offset of a message, and says that a packed chunk follows.
 const CHUNK_FOLLOWS: u64 = u64::MAX;
+
+/// Follows the queues if the state of jobs does, from data format 4 on. No extension has this kind.
+const JOBS_FOLLOW: u8 = 0;
 
 /// How messages are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +102,8 @@ impl State {
         let stubs =
             self.dedup_keys.tables.values_mut().flat_map(|it| [&mut it.held, &mut it.released]);
         let messages = self.queues.active_mut().flat_map(|it| [&mut it.messages, &mut it.delayed]);
-        stubs.chain(messages).flat_map(MessageIndex::packed_mut)
+        let of_jobs = self.jobs.indexes_mut().into_iter().flat_map(Indexes::values_mut);
+        stubs.chain(messages).chain(of_jobs).flat_map(MessageIndex::packed_mut)
     }
 
     /// All packed chunks.
@@ -109,7 +114,9 @@ impl State {
     /// All indexes that can have a chunk, in the order of their encoding.
     fn indexes(&self) -> impl Iterator<Item = &MessageIndex> {
         let stubs = self.dedup_keys.tables.values().flat_map(Table::indexes);
-        stubs.chain(self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]))
+        let messages = self.queues.active().flat_map(|queue| [&queue.messages, &queue.delayed]);
+        let of_jobs = self.jobs.indexes().into_iter().flat_map(Indexes::iter);
+        stubs.chain(messages).chain(of_jobs.map(|(_, index)| index))
     }
 
     fn read_with(
@@ -131,7 +138,8 @@ impl State {
             (0..r.length()?).map(|_| read_queue(r, form, chunks)).collect::<Result<_, _>>()?;
         let mut group_usages = Usages::default();
         queues.active_mut().for_each(|queue| queue.count_groups(&mut group_usages));
-        Ok(Self {
+        let state = Self {
+            jobs: read_jobs(r, form, chunks)?,
             time,
             doubt,
             downtimes,
@@ -142,10 +150,10 @@ impl State {
             dedup_keys,
             usages: Usages::count(&queues),
             group_usages,
-            live: live_segments(&queues),
             queues,
             ..Self::new(bugs)
-        })
+        };
+        Ok(Self { live: state.count_live(), ..state })
     }
 
     /// Appends the state. Cost: O(state), but O(1) for a packed chunk that is only named.
@@ -185,7 +193,41 @@ impl State {
         }
         put_number(out, self.queues.len() as u64);
         self.queues.values().for_each(|queue| put_queue(out, queue, form, chunks));
+        if !self.jobs.is_empty() {
+            put_jobs(out, &self.jobs, form, chunks);
+        }
     }
+}
+
+fn put_jobs(out: &mut BytesMut, jobs: &Jobs, form: Form, chunks: &mut PutChunk<'_>) {
+    out.put_u8(JOBS_FOLLOW);
+    jobs.tables.put(out);
+    for indexes in jobs.indexes() {
+        put_number(out, indexes.iter().len() as u64);
+        for (address, index) in indexes.iter() {
+            address.put(out);
+            put_index(out, index, form, chunks);
+        }
+    }
+}
+
+fn read_jobs(
+    r: &mut Reader,
+    form: Form,
+    chunks: &mut ChunkSource<'_, '_>,
+) -> Result<Jobs, DecodeError> {
+    let mut jobs = Jobs::default();
+    if r.peek().first() != Some(&JOBS_FOLLOW) {
+        return Ok(jobs);
+    }
+    r.u8()?;
+    jobs.tables = Field::read(r)?;
+    for indexes in jobs.indexes_mut() {
+        let mut read_one =
+            |r: &mut Reader| Ok((Field::read(r)?, read_index(r, form, chunks, Listing::Keys)?));
+        *indexes = (0..r.length()?).map(|_| read_one(r)).collect::<Result<_, DecodeError>>()?;
+    }
+    Ok(jobs)
 }
 
 fn put_queue(out: &mut BytesMut, queue: &Queue, form: Form, chunks: &mut PutChunk<'_>) {

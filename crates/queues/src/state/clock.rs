@@ -10,6 +10,7 @@ use crate::{
     clock::{CHANGE_MIN, Doubt, Downtime, Horizon, StartClocks, Step, StepAhead, StepBack},
     group::Pause,
     lease::{Lease, Tenure},
+    message::Timing,
 };
 
 impl State {
@@ -170,12 +171,23 @@ impl State {
                 });
             }
         }
+        self.jobs.tables.schedules.rewind(self.time);
         self.move_stamps(Step::Back(step));
     }
 
     /// Moves the times from which messages and their names age.
     fn move_stamps(&mut self, step: Step) {
         self.dedup_keys.move_times(|time| step.stamp(time));
+        self.jobs.tables.batches.move_times(|time| step.stamp(time));
+        self.jobs.held.change_all(|message| step.stamp(&mut message.published_at));
+        self.jobs.ended.change_all(|stub| {
+            step.stamp(&mut stub.published_at);
+            if let Some(Timing { set_at, expires_at: Some(until), .. }) = stub.timing.as_deref_mut()
+            {
+                step.deadline_set_at(*set_at, until);
+                step.stamp(set_at);
+            }
+        });
         for queue in self.queues.values_mut() {
             let retries = queue.groups.values_mut().flat_map(|group| group.retries.values_mut());
             retries.flat_map(|retry| &mut retry.first_leased_at).for_each(|time| step.stamp(time));

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use swarmmq_admin::history::DeletionCause;
+use swarmmq_admin::{history::DeletionCause, job::JobState};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, Offset},
@@ -18,6 +18,7 @@ use crate::{
     bug::Bug,
     fact::{Deletion, End, Fact},
     group::Retry,
+    job_details::Tracking,
     message::{DeadLetter, Excerpt, Message, has_dead_letters},
     outcome::Outcome,
     queue::Queue,
@@ -107,6 +108,11 @@ impl State {
         let published_at = if ages { self.time } else { letter.published_at };
         let is_redriven = !self.bugs.has(Bug::RedriveToAll);
         let mut message = Message { dead: None, is_redriven, published_at, ..letter };
+        if self.has_jobs {
+            let tracking = message.tracking();
+            let redrives = tracking.redrives.saturating_add(1);
+            message.set_tracking(Tracking { redrives, ..tracking });
+        }
         if self.bugs.has(Bug::ExpireRedriven) {
             message.timing.iter_mut().for_each(|timing| timing.expires_at = Some(self.time));
         }
@@ -144,6 +150,7 @@ impl State {
         let group = self.queues.get(address).and_then(|queue| queue.groups.get(name));
         let (attempts, earlier) =
             group.map_or((1, 0), |it| (it.attempt(at.0).0, it.failures(at.0)));
+        self.note_failure((address, name), at.0, why, facts);
         let why = (why, attempts, earlier.saturating_add(1));
         let message = self.dead_letter_message((address, name), at.0, why, facts);
         ended((address, name), Vec::from_iter(message.map(|it| (it, End::DeadLettered))), facts)
@@ -164,8 +171,12 @@ impl State {
         group.dead_lettered += 1;
         self.add_dead_letter((address, name), offset, why, facts);
         let mut message = None;
+        let job = self.ending_jobs((address, name), offset..offset + 1).pop();
         self.settle((address, name), offset..offset + 1, |it, _, _| message = Some(it));
         self.queues.get_mut(address).expect("found above").raise_floor(name);
+        if let Some((job, _)) = job {
+            self.follow_end((address, name), (&job, why.2), JobState::Dead, facts);
+        }
         Some(message.expect("the group wants it"))
     }
 

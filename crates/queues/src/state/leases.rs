@@ -6,6 +6,7 @@
 
 use std::{ops::Range, time::Duration};
 
+use swarmmq_admin::job::JobState;
 use swarmmq_protocol::{
     error::Code,
     id::{Address, Attempt, ConsumerId, GroupName, Offset},
@@ -23,7 +24,6 @@ use crate::{
     lease_map::Held,
     message::{Excerpt, Message},
     outcome::Outcome,
-    queue::retries::back_off,
 };
 
 impl State {
@@ -126,20 +126,18 @@ impl State {
         let queue = self.queues.get_mut(address)?;
         let group = queue.groups.get(name).filter(|group| group.is_ended_by(item, self.time))?;
         let offset = item.offset.0;
-        let is_last = queue.is_last_failure(group, item);
+        let is_last = queue.is_last_failure(group, item, self.bugs);
         let failures = group.failures(offset).saturating_add(item.cause.is_failure().into());
         let pause = match item.cause {
             Cause::Refused { delay: Some(delay) } | Cause::Deferred { delay } => delay,
-            Cause::Refused { delay: None } => back_off(&queue.settings, failures, offset),
-            _ if self.bugs.has(Bug::ReturnOneByOne) => {
-                back_off(&queue.settings, failures + 1, offset)
-            }
+            Cause::Refused { delay: None } => queue.back_off(failures, offset),
+            _ if self.bugs.has(Bug::ReturnOneByOne) => queue.back_off(failures + 1, offset),
             Cause::Released | Cause::Lapsed => Duration::ZERO,
             Cause::Overdue { postponement } => postponement.unwrap_or_default(),
             // With order `total` a pause would let newer messages overtake. With order `key` it
             // delays only messages of the same key.
             Cause::Expired | Cause::Lost { .. } if queue.order == Order::Total => Duration::ZERO,
-            Cause::Expired | Cause::Lost { .. } => back_off(&queue.settings, failures, offset),
+            Cause::Expired | Cause::Lost { .. } => queue.back_off(failures, offset),
         };
         let (until, set_at) = (deadline(self.time, pause), self.time);
         let first_leased_at = group.first_leased_at(offset);
@@ -169,13 +167,17 @@ impl State {
             }
         });
         let message = Excerpt::of(offset, &message);
+        let last = match item.cause {
+            Cause::Lost { .. } => "its consumer was lost",
+            Cause::Expired | Cause::Overdue { .. } => "the lease ran out",
+            _ if item.reason.is_empty() => "refused by the consumer",
+            _ => &item.reason,
+        };
+        if item.cause.is_failure() {
+            self.note_failure((address, name), offset, last, facts);
+            self.plant_at_return((address, name), message.accepted_as);
+        }
         if is_last {
-            let last = match item.cause {
-                Cause::Lost { .. } => "its consumer was lost",
-                Cause::Expired | Cause::Overdue { .. } => "the lease ran out",
-                _ if item.reason.is_empty() => "refused by the consumer",
-                _ => &item.reason,
-            };
             let reason = match failures {
                 1 => format!("1 failed attempt: {last}"),
                 _ => format!("{failures} failed attempts, the last: {last}"),
@@ -210,7 +212,9 @@ impl State {
     ) -> Outcome {
         let (mut items, mut recent) = (Vec::new(), std::mem::take(&mut self.recent_acks));
         let (time, bugs) = (self.time, self.bugs);
+        let mut jobs = Vec::new();
         for (first, count) in ranges {
+            jobs.append(&mut self.ending_jobs((address, group), first.0.span((*count).into())));
             self.settle(
                 (address, group),
                 first.0.span((*count).into()),
@@ -230,6 +234,9 @@ impl State {
         self.recent_acks = recent;
         if let Some(queue) = self.queues.get_mut(address) {
             queue.raise_floor(group);
+        }
+        for (job, failures) in &jobs {
+            self.follow_end((address, group), (job, *failures), JobState::Succeeded, facts);
         }
         ended((address, group), items, facts)
     }

@@ -33,11 +33,13 @@ pub struct Grants {
 }
 
 impl State {
-    /// What the messages, deduplication keys and groups of one owner take here. `None`: of all.
+    /// What the messages, deduplication keys, groups and records of one owner take here. `None`: of
+    /// all.
     pub fn usage(&self, owner: Option<Owner>) -> Usage {
         let mut usage = self.usages.of(owner);
         usage += self.dedup_keys.usages.of(owner);
         usage += self.group_usages.of(owner);
+        usage += self.jobs.usage(owner);
         usage
     }
 
@@ -140,7 +142,9 @@ impl DeadLetterGrants {
             && let Some(group) = queue.groups.get(group)
         {
             for item in items {
-                if queue.is_last_failure(group, item) && !self.take(queue, item.offset, 1) {
+                if queue.is_last_failure(group, item, state.bugs)
+                    && !self.take(queue, item.offset, 1)
+                {
                     item.cause = match item.cause {
                         Cause::Overdue { .. } => {
                             Cause::Overdue { postponement: Some(POSTPONEMENT) }

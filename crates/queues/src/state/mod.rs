@@ -4,12 +4,14 @@
 //! `apply` is deterministic: it reads only the event and the state. Positions of payloads in this
 //! node's log are passed beside the event. They differ between replicas and stay out of digests.
 
+mod arrival;
 mod clock;
 mod dead_letters;
 mod deletion;
 #[cfg(test)]
 mod expiry_tests;
 mod groups;
+mod jobs;
 mod leases;
 mod memory;
 mod moves;
@@ -35,14 +37,18 @@ use swarmmq_protocol::{
     time::WallTime,
 };
 
-pub use self::memory::{DeadLetterGrants, Grants};
+pub use self::{
+    jobs::FoundRecord,
+    memory::{DeadLetterGrants, Grants},
+};
 use crate::{
     bug::{Bug, Bugs},
     clock::{Doubt, Downtime},
     dedup_keys::DedupKeys,
     event::Event,
     fact::{Deletion, End, Fact},
-    index::{Chunk, ChunkSize},
+    index::ChunkSize,
+    jobs::Jobs,
     lease::Loss,
     message::{Excerpt, Message},
     outcome::Outcome,
@@ -53,21 +59,6 @@ use crate::{
     settings::Settings,
     usage::{Usage, Usages},
 };
-
-/// What the messages of `queues` need of each segment. Cost: O(chunks + open messages).
-pub fn live_segments(queues: &Queues) -> BTreeMap<u32, Live> {
-    let mut all: BTreeMap<u32, Live> = BTreeMap::new();
-    let mut add = |(segment, live)| *all.entry(segment).or_default() += live;
-    for chunk in queues.active().flat_map(Queue::chunks) {
-        match chunk {
-            Chunk::Open(all) => {
-                all.iter().for_each(|(_, it)| add((it.place.segment, Live::of(it))))
-            }
-            Chunk::Packed(packed) => packed.live().iter().copied().for_each(&mut add),
-        }
-    }
-    all
-}
 
 /// The state of a shard: replicated facts, and a local index of payload positions.
 #[derive(Clone, Debug, Default)]
@@ -93,6 +84,11 @@ pub struct State {
     pub dedup_keys: DedupKeys,
     /// Queues by address.
     pub queues: Queues,
+    /// Follow-ups, records, batches and schedules.
+    pub jobs: Jobs,
+    /// The entry that is applied has data format 4, so the options of jobs count. Its caller says
+    /// so before each entry.
+    pub has_jobs: bool,
     /// Local: what the messages of each principal take; follows from the queues.
     pub usages: Usages,
     /// What the entries of the groups of each principal take; follows from the queues.
@@ -137,7 +133,11 @@ impl State {
             self.pass_time(time);
         }
         self.removed_revision = self.removed_revision.max(event.removed_revision());
+        let first_fact = facts.len();
         let outcome = self.dispatch(time, body, event, facts);
+        if self.has_jobs {
+            self.follow_facts(first_fact, facts);
+        }
         if let Some((address, has_letters)) = event.address_of_groups() {
             self.count_groups(address);
             has_letters
@@ -242,6 +242,7 @@ impl State {
                 self.control_group((address, group), *revision, *controls)
             }
             Event::Moved { address, of, step } => self.step_move(address, *of, step),
+            Event::Job(event) => self.apply_job(body, event, facts),
             Event::Ticked => self.forget_old(),
             Event::ClockSet { step_ms, doubt } => {
                 facts.push(Fact::ClockSet(self.set_clock(time, *step_ms, *doubt)));
@@ -293,6 +294,7 @@ impl State {
             return Outcome::Refused(Code::NoSuchAddress);
         }
         self.forget_arrivals(address);
+        self.forget_jobs_of(address);
         let outcome = self.purge(address, DeletionCause::AddressRemoval, facts);
         self.queues.remove(address);
         outcome
@@ -317,8 +319,8 @@ impl State {
     pub fn check(&self) {
         self.queues.values().for_each(|queue| queue.check(self.next_offset));
         self.queues.check();
-        let live = live_segments(&self.queues);
-        assert_eq!(live, self.live, "bytes counted per segment");
+        self.jobs.check();
+        assert_eq!(self.count_live(), self.live, "bytes counted per segment");
         assert_eq!(Usages::count(&self.queues), self.usages, "usage counted per owner");
         self.dedup_keys.check();
         self.check_names();

@@ -81,6 +81,7 @@ impl State {
         match () {
             () if self.bugs.has(Bug::LeaveMessagesBehind) => None,
             () if letters.is_some_and(|letters| letters.count() > 0) => Some(Obstacle::DeadLetters),
+            () if self.has_job_state(address) => Some(Obstacle::Jobs),
             () if queue.count() == 0 => {
                 self.dedup_keys.is_unchecked(address).then_some(Obstacle::Backlog)
             }

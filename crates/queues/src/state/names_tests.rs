@@ -31,6 +31,7 @@ const REPLACES: DeliveryOptions = DeliveryOptions {
     priority: swarmmq_protocol::delivery::Priority::Normal,
     replaces: true,
     dedup_for: None,
+    job: swarmmq_protocol::job::JobOptions::NONE,
 };
 
 struct Story(State);

@@ -1,20 +1,63 @@
 //! Where this replica has the payloads of its messages, and which it lacks. All of it is local.
 
-use crate::index::Chunk;
-use std::collections::BTreeSet;
-use std::{borrow::Cow, collections::BTreeMap};
-use swarmmq_protocol::id::KeyId;
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use swarmmq_protocol::id::Address;
+use swarmmq_protocol::id::{Address, KeyId};
 
 use super::State;
 use crate::{
-    index::{Indexed, Packed},
+    index::{Chunk, Indexed, MessageIndex, Packed},
     message::{Message, MessageName},
     payload::{Live, NOWHERE, Position},
 };
 
 impl State {
+    /// All indexes whose messages have payloads: those of the queues, and those of the jobs. An
+    /// address can have several, and no two have the same offset.
+    pub fn with_payloads(&self) -> impl Iterator<Item = (&Address, &MessageIndex)> {
+        let queues = self
+            .queues
+            .active()
+            .flat_map(|it| [&it.messages, &it.delayed].map(|of| (&it.address, of)));
+        queues.chain(self.jobs.with_payloads())
+    }
+
+    /// Those of `address`, each in a fixed place.
+    pub fn with_payloads_of(&self, address: &Address) -> [Option<&MessageIndex>; 4] {
+        let queue = self.queues.get(address);
+        let (messages, delayed) = queue.map(|it| (&it.messages, &it.delayed)).unzip();
+        [messages, delayed, self.jobs.held.get(address), self.jobs.attached.get(address)]
+    }
+
+    /// The message with a payload that `address` has at `offset`, in its queue or beside it.
+    pub fn stored(&self, address: &Address, offset: u64) -> Option<Cow<'_, Message>> {
+        self.with_payloads_of(address).into_iter().flatten().find_map(|index| index.get(offset))
+    }
+
+    /// What all messages need of each segment. Cost: O(chunks + open messages).
+    pub(crate) fn count_live(&self) -> BTreeMap<u32, Live> {
+        let mut all: BTreeMap<u32, Live> = BTreeMap::new();
+        for (_, index) in self.with_payloads() {
+            index.each_live(|segment, live| *all.entry(segment).or_default() += live);
+        }
+        all
+    }
+
+    /// Gives every message another position.
+    pub fn relocate_all(&mut self, place_of: impl Fn(&Message) -> Position) {
+        let change = |message: &mut Message| message.place = place_of(message);
+        for queue in self.queues.values_mut() {
+            queue.change_all(change);
+            self.usages.follow_packing(queue);
+        }
+        self.jobs.held.change_all(change);
+        self.jobs.attached.change_all(change);
+        self.live = self.count_live();
+    }
+
     /// Removes from `unused` the key epochs that stored messages may have. Cost: O(batches).
     pub fn remove_used_keys(&self, unused: &mut BTreeSet<KeyId>) {
         for id in self.used_keys().flat_map(|(_, used)| used) {
@@ -22,17 +65,18 @@ impl State {
         }
     }
 
-    /// The key epochs that the stored messages of each address may have. Cost: O(batches).
+    /// The key epochs that stored messages may have, with their addresses. An address can come
+    /// several times. Cost: O(batches).
     pub fn used_keys(&self) -> impl Iterator<Item = (&Address, BTreeSet<KeyId>)> {
-        self.queues.values().map(|queue| {
+        self.with_payloads().map(|(address, index)| {
             let mut used = BTreeSet::new();
-            for chunk in queue.messages.chunks().chain(queue.delayed.chunks()) {
+            for chunk in index.chunks() {
                 match chunk {
                     Chunk::Open(all) => used.extend(all.iter().map(|(_, it)| it.head.key_id)),
                     Chunk::Packed(packed) => used.extend(packed.key_ids()),
                 }
             }
-            (&queue.address, used)
+            (address, used)
         })
     }
 
@@ -43,7 +87,7 @@ impl State {
 
     /// The message at `offset`, if this replica lacks its payload.
     pub fn hole(&self, address: &Address, offset: u64) -> Option<Cow<'_, Message>> {
-        let message = self.queues.get(address)?.stored(offset)?;
+        let message = self.stored(address, offset)?;
         (message.place == NOWHERE).then_some(message)
     }
 
@@ -62,12 +106,11 @@ impl State {
         let is_touched =
             |&segment| overlaps(Position { segment, offset: 0 }, Position { segment, offset: !0 });
         let has_any = self.live.keys().any(is_touched);
-        self.queues.active().take_while(move |_| has_any).flat_map(move |queue| {
+        self.with_payloads().take_while(move |_| has_any).flat_map(move |(address, index)| {
             let may_overlap = move |chunk: &Packed| ranges.iter().any(|it| chunk.may_overlap(*it));
-            let some = [&queue.messages, &queue.delayed].map(|index| index.scan(0, may_overlap));
             let there =
-                some.into_iter().flatten().filter(move |(_, it)| overlaps(it.place, it.end()));
-            there.map(|message| (&queue.address, message))
+                index.scan(0, may_overlap).filter(move |(_, it)| overlaps(it.place, it.end()));
+            there.map(move |message| (address, message))
         })
     }
 
@@ -96,7 +139,7 @@ impl State {
     /// dead letter or was redriven.
     pub fn copies<'a>(&'a self, name: &'a MessageName) -> impl Iterator<Item = Cow<'a, Message>> {
         let names = self.names_of_copies(name);
-        names.filter_map(|(address, offset)| self.queues.get(&address)?.stored(offset))
+        names.filter_map(|(address, offset)| self.stored(&address, offset))
     }
 
     /// The addresses and offsets at which those can be.
@@ -108,16 +151,27 @@ impl State {
         let others = queues.filter_map(|it| self.queues.get(&it)).flat_map(|queue| {
             queue.offsets_of(*accepted_as).map(|offset| (queue.address.clone(), offset))
         });
-        std::iter::once((address.clone(), *offset)).chain(others)
+        // A callback gets another offset when its batch ends.
+        let held = self.jobs.held.get(address).into_iter().flat_map(|index| {
+            let first = index.get(accepted_as.0).map(|_| accepted_as.0);
+            first.into_iter().chain(index.stored_anew(*accepted_as))
+        });
+        std::iter::once(*offset).chain(held).map(|at| (address.clone(), at)).chain(others)
     }
 
     /// Points a message at another copy of its payload in the log, so that the old segment can be
     /// reused. Local.
     pub fn set_place(&mut self, address: &Address, offset: u64, place: Position) {
-        let Some(queue) = self.queues.get_mut(address) else { return };
-        let old = queue.messages.set_place(offset, place);
-        let Some(old) = old.or_else(|| queue.delayed.set_place(offset, place)) else { return };
-        self.usages.follow_packing(queue);
+        let in_queue = self.queues.get_mut(address).and_then(|queue| {
+            let old = queue.messages.set_place(offset, place);
+            let old = old.or_else(|| queue.delayed.set_place(offset, place));
+            self.usages.follow_packing(queue);
+            old
+        });
+        let old = in_queue.or_else(|| self.jobs.held.set_place(address, offset, place));
+        let Some(old) = old.or_else(|| self.jobs.attached.set_place(address, offset, place)) else {
+            return;
+        };
         *self.live.entry(place.segment).or_default() += Live::of(&old);
         self.release(old.place.segment, Live::of(&old));
     }
@@ -125,7 +179,7 @@ impl State {
     /// Applies a record of a copied payload. Its message can exist already or belong to an entry
     /// that is applied later. The old position may no longer exist.
     pub fn relocate(&mut self, address: Address, offset: u64, place: Position) {
-        if self.queues.get(&address).is_some_and(|queue| queue.stored(offset).is_some()) {
+        if self.stored(&address, offset).is_some() {
             self.set_place(&address, offset, place);
         } else if offset >= self.next_offset {
             self.relocated.insert((address, offset), place);

@@ -47,7 +47,7 @@ pub(super) fn progress_of(dead: &DeadLetter, offset: u64) -> GroupProgress {
 impl State {
     /// Where the shard has the message to `address` that it accepted at this offset, and its dead
     /// letters.
-    fn places_of(
+    pub(super) fn places_of(
         &self,
         address: &Address,
         accepted_as: Offset,

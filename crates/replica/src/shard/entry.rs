@@ -83,7 +83,10 @@ impl Entry {
 
     /// Whether it holds sealed messages.
     pub(crate) fn has_payloads(&self) -> bool {
-        self.commands.iter().any(|it| matches!(it, Command::Queues(Event::Published { .. })))
+        self.commands.iter().filter_map(Command::event).any(|event| match event {
+            Event::Job(event) => event.has_payloads(),
+            event => matches!(event, Event::Published { .. }),
+        })
     }
 
     /// Decodes an entry. Every entry that a shard proposed is readable; an error means that the log

@@ -47,6 +47,7 @@ use swarmmq_queues::{
     bug::Bugs,
     clock::Doubt,
     event::Event,
+    job_event::JobFact,
     outcome::Outcome,
     payload::Position,
     state::Grants,
@@ -128,6 +129,8 @@ pub struct Work {
     pub overdue: u64,
     /// Credit that checkouts have held and not used.
     pub refunds: Vec<Refund>,
+    /// What has happened to jobs, if this replica leads.
+    pub jobs: Vec<JobFact>,
     /// Log ranges to read: position and length in bytes.
     pub reads: Vec<(Position, u32)>,
     /// Consensus messages to other replicas of the shard.
@@ -161,6 +164,8 @@ pub struct Shard {
     aging: Aging,
     /// The memory that new dead letters may take, as the node has granted it.
     pub letters: DeadLetterGrants,
+    /// Its node waits for messages with certain names, so [`Work::jobs`] gets all that arrive.
+    pub tells_names: bool,
     removal_counts: RemovalCounts,
     /// Snapshot transfers to other replicas.
     snapshot_senders: SnapshotSenders,

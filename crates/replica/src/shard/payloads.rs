@@ -20,15 +20,16 @@ impl Store {
         &self,
         segment: u32,
     ) -> impl Iterator<Item = (Address, Offset, Position, u32)> {
-        self.state.data.queues.active().flat_map(move |queue| {
-            let there = queue.in_segments(move |it| it == segment);
-            there.map(|(at, it)| (queue.address.clone(), Offset(at), it.place, it.length))
+        self.state.data.with_payloads().flat_map(move |(address, index)| {
+            index
+                .in_segment(segment)
+                .map(|(at, it)| (address.clone(), Offset(at), it.place, it.length))
         })
     }
 
     /// Whether the message exists and its payload is at `place`.
     pub fn lies_at(&self, address: &Address, offset: Offset, place: Position) -> bool {
-        let message = self.state.data.queues.get(address).and_then(|queue| queue.stored(offset.0));
+        let message = self.state.data.stored(address, offset.0);
         message.is_some_and(|message| message.place == place)
     }
 
@@ -40,7 +41,7 @@ impl Store {
         offset: Offset,
         sealed: &[u8],
     ) -> Option<Position> {
-        let message = self.state.data.queues.get(address)?.stored(offset.0)?;
+        let message = self.state.data.stored(address, offset.0)?;
         if crc32c(sealed) != message.crc {
             self.lose(address, offset);
             return None;

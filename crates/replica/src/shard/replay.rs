@@ -468,6 +468,7 @@ impl ShardReplay {
             clock,
             aging: Aging::default(),
             letters: Default::default(),
+            tells_names: false,
             removal_counts: Default::default(),
             snapshot_senders: SnapshotSenders::default(),
             succession: super::Succession::default(),

@@ -11,7 +11,9 @@ use swarmmq_protocol::{
     error::Code,
     id::{NodeId, Term},
 };
-use swarmmq_queues::{bug::Bug, event::Event, fact::Fact, index::ChunkSize, outcome::Outcome};
+use swarmmq_queues::{
+    bug::Bug, event::Event, fact::Fact, index::ChunkSize, job_event::JobFact, outcome::Outcome,
+};
 
 use super::{
     Response, Shard, Work,
@@ -295,9 +297,15 @@ impl Shard {
             self.lease_ends.follow(now.monotonic, state, event, facts);
             if self.delivery.is_serving() {
                 self.delivery.committed(now, state, event);
+                if self.tells_names {
+                    work.jobs.extend(event.names().map(JobFact::Name));
+                }
                 for fact in facts {
+                    if let Fact::Job(fact) = fact {
+                        work.jobs.push(fact.clone());
+                    }
                     self.tracer.follow(now, &self.delivery, fact);
-                    self.delivery.follow(now, state, fact);
+                    self.delivery.follow(now, state, event, fact);
                 }
             }
             let outcome = self.removal_counts.respond(event, outcome);

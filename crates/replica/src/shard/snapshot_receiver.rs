@@ -106,9 +106,9 @@ struct IncompleteState {
     state: ReplicaState,
     /// Term of the state's index.
     term: u64,
-    /// What is not compared with the old state yet: an address, whether its delayed messages are
-    /// meant, and the first offset.
-    unchecked: VecDeque<(Address, bool, u64)>,
+    /// What is not compared with the old state yet: an address, the number of one of its
+    /// [indexes](State::with_payloads_of), and the first offset.
+    unchecked: VecDeque<(Address, usize, u64)>,
     missing: VecDeque<(Address, u64)>,
     requested: BTreeSet<(Address, u64)>,
     /// The log lacks no packed chunk, so the snapshot that installs the state is small.
@@ -339,9 +339,14 @@ impl SnapshotReceiver {
 
 impl IncompleteState {
     fn new(state: ReplicaState, term: u64) -> Self {
-        let filled = state.data.queues.values().filter(|queue| queue.count() > 0);
-        let unchecked =
-            filled.flat_map(|it| [false, true].map(|of| (it.address.clone(), of, 0))).collect();
+        let addresses = BTreeSet::from_iter(state.data.with_payloads().map(|(address, _)| address));
+        let filled = addresses.into_iter().flat_map(|address| {
+            let indexes = state.data.with_payloads_of(address).into_iter().enumerate();
+            indexes
+                .filter(|(_, it)| it.is_some_and(|it| !it.is_empty()))
+                .map(|(at, _)| (address.clone(), at, 0))
+        });
+        let unchecked = filled.collect();
         Self {
             state,
             term,
@@ -364,13 +369,14 @@ impl IncompleteState {
     fn compare(&mut self, own: &State) {
         let mut left = STEP_MESSAGES;
         while left > 0
-            && let Some((address, is_delayed, from)) = self.unchecked.pop_front()
+            && let Some((address, number, from)) = self.unchecked.pop_front()
         {
-            let (queue, mut held) = (&self.state.data.queues[&address], Vec::new());
-            let index = if is_delayed { &queue.delayed } else { &queue.messages };
+            let index =
+                self.state.data.with_payloads_of(&address)[number].expect("it has messages");
+            let mut held = Vec::new();
             for (offset, message) in index.iter_from(from) {
                 if left == 0 {
-                    self.unchecked.push_front((address.clone(), is_delayed, offset));
+                    self.unchecked.push_front((address.clone(), number, offset));
                     break;
                 }
                 left -= 1;
@@ -391,8 +397,7 @@ impl IncompleteState {
         while items.len() < WANTED_MAX
             && let Some((address, offset)) = self.missing.front()
         {
-            let message =
-                self.state.data.queues[address].stored(*offset).expect("it is in this state");
+            let message = self.state.data.stored(address, *offset).expect("it is in this state");
             let length = u64::from(message.length);
             if !items.is_empty() && bytes + length > WANTED_BYTES_MAX {
                 break;
@@ -415,7 +420,7 @@ impl IncompleteState {
             return;
         }
         let Some(sealed) = &payload.sealed else { return };
-        let message = self.state.data.queues.get(&key.0).and_then(|queue| queue.stored(key.1));
+        let message = self.state.data.stored(&key.0, key.1);
         let Some(message) = message else { return };
         if swarmmq_queues::payload::crc32c(sealed) != message.crc {
             // Damaged at its source or in transit. It is requested again, possibly from another

@@ -1,7 +1,7 @@
 //! What the entries of a shard add up to: its machines, and where in the log they stand.
 //!
 //! ```text
-//! | format u8 | chunks, in a transfer | applied | replicas | catalog | queues | extensions |
+//! | format u8 | chunks, in a transfer | applied | replicas | catalog | queues | jobs | extensions |
 //! ```
 
 use std::time::Duration;
@@ -107,6 +107,7 @@ impl ReplicaState {
             self.catalog.convert_wait_limits();
         }
         self.format = self.format.max(*format);
+        self.data.has_jobs = self.format >= FOURTH;
         let facts = &mut Vec::new();
         for command in commands {
             let mut changes = Vec::new();

@@ -370,6 +370,7 @@ impl Requests {
                 priority: Priority::ALL[if has_priority { at as usize % 3 } else { 1 }],
                 replaces: times[2].is_some(),
                 dedup_for: times[1],
+                job: Default::default(),
             };
             let (key_hash, dedup) = (hash(keys).map(KeyHash), hash(dedup_keys).map(DedupHash));
             let plain = RowHeader::plain(Sequence(first.0 + at), self.time);

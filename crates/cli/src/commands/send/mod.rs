@@ -100,7 +100,7 @@ impl SendArgs {
     fn delivery(&self) -> DeliveryOptions {
         let due = self.delay.map(Due::After).or(self.at.map(Due::At));
         let Self { ttl, priority, replace: replaces, dedup_for, .. } = *self;
-        DeliveryOptions { due, ttl, priority, replaces, dedup_for }
+        DeliveryOptions { due, ttl, priority, replaces, dedup_for, job: Default::default() }
     }
 }
 

@@ -7,7 +7,10 @@
 
 use bytes::Bytes;
 use swarmmq_admin::history::DeletionCause;
-use swarmmq_protocol::id::{Address, Offset};
+use swarmmq_protocol::{
+    id::{Address, Offset},
+    range_map::RangeMap,
+};
 use swarmmq_queues::{event::Event, fact::Fact, message::Message, state::State};
 
 use super::{CopyError, Image, Stop, gap::add_groups};
@@ -27,6 +30,8 @@ struct Found {
     messages: Vec<(Address, Message)>,
     /// What they have replaced: last and first offset of each.
     replaced: Vec<(Address, u64, Offset)>,
+    /// Offsets of follow-ups and ticks. They are left out: the restored shards send them again.
+    owed: RangeMap<u64, ()>,
     next_offset: u64,
 }
 
@@ -34,6 +39,9 @@ impl Found {
     fn follow(&mut self, state: &State, applied: Applied<'_>) {
         let offsets =
             std::mem::replace(&mut self.next_offset, state.next_offset)..state.next_offset;
+        if matches!(applied.command, Command::Queues(Event::Job(_))) && !offsets.is_empty() {
+            self.owed.insert(offsets.clone(), ());
+        }
         let Command::Queues(Event::Published { batch, .. }) = applied.command else { return };
         let Some(queue) = state.queues.get(&batch.lane().address) else { return };
         let stored = offsets.filter_map(|offset| Some((offset, queue.stored(offset)?)));
@@ -92,7 +100,13 @@ impl Arrivals {
             state.forget_replaced(&address, offset, accepted_as);
         }
         let keys = later.dedup_keys.iter().filter(|(_, taken)| taken.offset.0 >= first_new);
+        let keys = keys.filter(|(_, taken)| !self.found.owed.contains(&taken.offset.0));
         keys.for_each(|(address, taken)| state.adopt_name(address, taken));
+        for (address, message) in &self.found.messages {
+            if state.stored(address, message.accepted_as.0).is_some() {
+                state.adopt_job(address, message);
+            }
+        }
         count
     }
 }

@@ -46,9 +46,11 @@ impl Image {
             state.remove_queue(address, revision.saturating_sub(1), &mut Vec::new());
         }
         later.state.data.queues.values().for_each(|queue| add_groups(state, queue));
+        let mut jobs = Vec::new();
         for (offset, (address, mut message)) in added {
             message.accepted_as.0 += shift;
             if state.queues.contains_key(&address) {
+                jobs.extend(message.job.is_some().then(|| (address.clone(), message.clone())));
                 state.add(address, offset + shift, message);
             }
         }
@@ -58,6 +60,7 @@ impl Image {
         }
         state.next_offset = first_new.max(later.state.data.next_offset + shift);
         state.time = time;
+        jobs.iter().for_each(|(address, message)| state.adopt_job(address, message));
         (image, missing_max)
     }
 

@@ -24,9 +24,10 @@ use swarmmq_queues::{
     clock::CHANGE_MIN,
     event::Event,
     fact::Fact,
+    index::MessageIndex,
     message::Message,
     payload::{Position, crc32c},
-    state::{State, live_segments},
+    state::State,
 };
 
 use super::{CopyError, DeletionSearch};
@@ -158,9 +159,17 @@ impl Image {
         (self.state.applied, Term(self.term))
     }
 
-    /// All messages, by queue and offset.
+    /// All that has a payload: the messages of the queues, and what is kept for jobs.
     pub fn payloads(&self) -> impl Iterator<Item = Payload> {
-        self.messages().map(|(address, offset, message)| {
+        Self::payloads_in(self.state.data.with_payloads())
+    }
+
+    fn payloads_in<'a>(
+        indexes: impl Iterator<Item = (&'a Address, &'a MessageIndex)>,
+    ) -> impl Iterator<Item = Payload> {
+        let messages =
+            indexes.flat_map(|(address, it)| it.iter().map(move |(at, it)| (address, at, it)));
+        messages.map(|(address, offset, message)| {
             let Message { place, length, crc, priority, .. } = *message;
             Payload {
                 address: address.clone(),
@@ -178,8 +187,9 @@ impl Image {
     /// The messages of `address` in their order. With `group`: those that it has not settled, in
     /// the order in which it gets them.
     pub fn payloads_of(&self, address: &Address, group: Option<&GroupName>) -> Vec<Payload> {
-        let mut all: Vec<Payload> = self.payloads().filter(|one| one.address == *address).collect();
-        let Some(queue) = self.state.data.queues.get(address) else { return all };
+        let Some(queue) = self.state.data.queues.get(address) else { return Vec::new() };
+        let indexes = [&queue.messages, &queue.delayed].map(|index| (address, index));
+        let mut all = Vec::from_iter(Self::payloads_in(indexes.into_iter()));
         match group.and_then(|name| queue.groups.get(name)) {
             Some(group) => all.retain(|one| one.due_at.is_some() || group.wants(one.offset)),
             None => all.retain(|one| !queue.is_double(one.offset)),
@@ -201,11 +211,7 @@ impl Image {
 
     /// Gives every message another position.
     pub(super) fn relocate(&mut self, place_of: impl Fn(&Message) -> Position) {
-        for queue in self.state.data.queues.values_mut() {
-            queue.change_all(|message| message.place = place_of(message));
-            self.state.data.usages.follow_packing(queue);
-        }
-        self.state.data.live = live_segments(&self.state.data.queues);
+        self.state.data.relocate_all(place_of);
     }
 
     /// Applies the entries of file `number` up to `stop`. Returns whether it reached the end of the

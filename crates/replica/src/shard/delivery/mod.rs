@@ -42,6 +42,7 @@ use swarmmq_queues::{
     event::Event,
     fact::{End, Fact, Lessee},
     group::Group,
+    job_event::JobEvent,
     lease::{Cause, Holder, Returned, Tenure},
     message::has_dead_letters,
     moves::MoveStep,
@@ -757,6 +758,9 @@ impl Delivery {
     pub(super) fn proposed(&mut self, state: &State, event: &Event) {
         match event {
             Event::Published { batch, .. } => self.expect_published(state, batch),
+            Event::Job(event) => {
+                event.arrivals().for_each(|it| self.expect_published(state, &it.batch))
+            }
             Event::Settled { address, group, ranges } => {
                 let queue = state.queues.get(address).filter(|queue| queue.order == Order::Key);
                 let Some((queue, known)) = queue.and_then(|it| Some((it, it.groups.get(group)?)))
@@ -820,8 +824,8 @@ impl Delivery {
         }
     }
 
-    /// Follows what an event has done to `state`.
-    pub(super) fn follow(&mut self, now: Now, state: &State, fact: &Fact) {
+    /// Follows what `event` has done to `state`.
+    pub(super) fn follow(&mut self, now: Now, state: &State, event: &Event, fact: &Fact) {
         match fact {
             Fact::Ready(address) | Fact::Redriven { address, .. } => {
                 self.activate(now, state, address);
@@ -837,11 +841,15 @@ impl Delivery {
                 };
                 self.needs.overdue += items.iter().filter(is_overdue).count() as u64;
                 let offsets = items.iter().map(|(messages, _)| messages.offsets());
-                self.unwatch((address.clone(), group.clone()), offsets, true);
+                // A completion comes from the holder, but not through its subscription.
+                let is_own =
+                    matches!(event, Event::Job(it) if matches!(**it, JobEvent::Completed { .. }));
+                self.unwatch((address.clone(), group.clone()), offsets, !is_own);
             }
             Fact::Revoked { address, group } => {
                 self.revoked(state, (address.clone(), group.clone()))
             }
+            Fact::Job(_) => {}
             Fact::ClockSet(_) => {
                 state.queues.values().for_each(|queue| self.activate(now, state, &queue.address));
             }

@@ -130,8 +130,9 @@ impl Store {
         let mut runs = Vec::<(&Address, u64, u64, [WallTime; 2])>::new();
         let range = [(NOWHERE, Position { offset: 1, ..NOWHERE })];
         for (address, (offset, message)) in self.state.data.overlapping(&range) {
-            let next_after =
-                |last: u64| self.state.data.queues[address].messages.iter_from(last + 1).next();
+            let next_after = |last: u64| {
+                self.state.data.queues.get(address)?.messages.iter_from(last + 1).next()
+            };
             let follows =
                 |last| offset == last + 1 || next_after(last).is_none_or(|it| it.0 >= offset);
             let at = message.published_at;
@@ -382,7 +383,7 @@ impl Store {
     /// read again. If no replica has it, it waits for an operator, with those that must follow it.
     pub(super) fn lose(&mut self, address: &Address, offset: Offset) {
         self.cache.distrust();
-        let message = self.state.data.queues.get(address).and_then(|queue| queue.stored(offset.0));
+        let message = self.state.data.stored(address, offset.0);
         if let Some(message) = message.filter(|message| message.place != NOWHERE) {
             self.repair.suspect_segments.insert(message.place.segment);
             self.repair.misread.add(message.place, name(address, offset.0, &message));

@@ -4,28 +4,51 @@ use croner::{
     Cron,
     parser::{CronParser, FixedTimeRule, Year},
 };
-use jiff::{Timestamp, tz::TimeZone};
+use jiff::{
+    Timestamp,
+    tz::{TimeZone, TimeZoneDatabase},
+};
 use swarmmq_protocol::time::WallTime;
 
-use crate::Error;
+/// The sealed header of a template with its zone, a space and its expression.
+pub const TIMETABLE_HEADER: &str = "swarmmq-cron";
+/// The sealed header of a template with the name of its schedule.
+pub const NAME_HEADER: &str = "swarmmq-schedule";
+/// The header with the time of a tick (RFC 3339).
+pub const TICK_HEADER: &str = "swarmmq-tick";
+
+/// Why there is no timetable, for people.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TimetableError(pub String);
 
 /// The ticks of a schedule. For five fields they are those of Debian's cron, which
 /// `xtask/src/cron/judge.py` checks.
 #[derive(Clone, Debug)]
-pub(crate) struct Timetable {
+pub struct Timetable {
     cron: Cron,
     zone: TimeZone,
 }
 
 impl Timetable {
-    /// Fails unless both are valid, and there are ticks.
-    pub(crate) fn new(expression: &str, zone: &str) -> Result<Self, Error> {
+    /// A timetable with the zones that are built in, so that nodes and consumers agree on it. Fails
+    /// unless expression and zone are valid, and there are ticks.
+    pub fn new(expression: &str, zone: &str) -> Result<Self, TimetableError> {
+        Self::with_zones(expression, zone, &TimeZoneDatabase::bundled())
+    }
+
+    /// The same with other `zones`.
+    pub fn with_zones(
+        expression: &str,
+        zone: &str,
+        zones: &TimeZoneDatabase,
+    ) -> Result<Self, TimetableError> {
         let cron = parse(expression).map_err(|why| {
-            Error::Schedule(format!("{expression:?} is no cron expression: {why}"))
+            TimetableError(format!("{expression:?} is no cron expression: {why}"))
         })?;
-        let known = TimeZone::get(zone).ok().filter(|it| !it.is_unknown());
+        let known = zones.get(zone).ok().filter(|it| !it.is_unknown());
         let zone = known.ok_or_else(|| {
-            Error::Schedule(format!("{zone:?} is no time zone, such as Europe/Berlin or UTC"))
+            TimetableError(format!("{zone:?} is no time zone, such as Europe/Berlin or UTC"))
         })?;
         let timetable = Self { cron, zone };
         // Without years, what has a tick once has ticks for ever.
@@ -34,12 +57,24 @@ impl Timetable {
     }
 
     /// The first tick later than `time`.
-    pub(crate) fn after(&self, time: WallTime) -> Result<WallTime, Error> {
+    pub fn after(&self, time: WallTime) -> Result<WallTime, TimetableError> {
         let second = Timestamp::from_second((time.0 / 1_000) as i64).ok();
         let start = second.map(|it| it.to_zoned_datetime(self.zone.clone()));
         let tick = start.and_then(|it| self.cron.find_next_occurrence(&it, false).ok());
         let tick = tick.map(|it| WallTime(it.timestamp().as_millisecond().unsigned_abs()));
-        tick.ok_or_else(|| Error::Schedule(format!("{:?} never fires", self.cron.as_str())))
+        tick.ok_or_else(|| TimetableError(format!("{:?} never fires", self.cron.as_str())))
+    }
+
+    /// Whether a node can have computed a tick at `time`. A node of another release may know other
+    /// rules of summer time, so an hour earlier or later passes too, except in a zone without any.
+    pub fn admits(&self, time: WallTime) -> bool {
+        const HOUR_MS: i64 = 3_600_000;
+        let has_changes = self.zone.following(Timestamp::UNIX_EPOCH).next().is_some();
+        let shifts: &[i64] = if has_changes { &[0, HOUR_MS, -HOUR_MS] } else { &[0] };
+        shifts.iter().any(|shift| {
+            let shifted = time.0.saturating_add_signed(*shift);
+            self.after(WallTime(shifted.saturating_sub(1))) == Ok(WallTime(shifted))
+        })
     }
 }
 
