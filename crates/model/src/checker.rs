@@ -13,7 +13,7 @@ use std::{
 use crate::{
     history::{
         Call, Delivery, DeliveryId, History, MessageId, Naming, Operation, Order, Outcome,
-        Position, Settings, Start, Timing,
+        Position, Settings, Settlement, Start, Timing,
     },
     queue::{Lease, Stage, State, Step},
     search::{self, Pending, Stuck},
@@ -109,6 +109,24 @@ fn passing_names<'a>(operations: &[&'a Operation], settings: Settings) -> BTreeS
     operations.iter().filter_map(name).collect()
 }
 
+/// The replacements that can have come too late, at an address that stores those as successors.
+fn successors(operations: &[&Operation], settings: Settings) -> BTreeSet<MessageId> {
+    let named = operations.iter().filter_map(|one| match &one.call {
+        Call::Publish { message, dedup_key: Some(name), .. } => Some((*message, name, *one)),
+        _ => None,
+    });
+    let named = Vec::from_iter(named.filter(|_| settings.frees_names));
+    let replaces = |message: MessageId| {
+        let mut calls = operations.iter().map(|one| &one.call);
+        calls.any(|call| matches!(call, Call::Named(it, Naming::Replaces) if *it == message))
+    };
+    let late = named.iter().filter(|(message, name, publish)| {
+        let mut earlier = named.iter().filter(|(.., it)| it.invoked <= publish.completed);
+        earlier.any(|(other, of, _)| other != message && of == name) && replaces(*message)
+    });
+    late.map(|(message, ..)| *message).collect()
+}
+
 /// The publishes with one deduplication key, or a single one.
 #[derive(Debug, Default)]
 struct Message<'a> {
@@ -171,6 +189,8 @@ struct Address<'a> {
     /// Deliveries whose settlement was confirmed.
     settled: BTreeSet<DeliveryId>,
     namings: BTreeMap<MessageId, Naming>,
+    /// Messages that may be delayed until no group waits for their predecessors.
+    successors: BTreeSet<MessageId>,
     /// Whether a seek or a removal can have ordered messages anew.
     is_reordered: bool,
 }
@@ -186,6 +206,7 @@ impl<'a> Address<'a> {
         let (mut indexes, mut by_dedup_key) = (BTreeMap::new(), BTreeMap::new());
         let (mut deliveries, mut settled) = (BTreeMap::new(), BTreeSet::new());
         let (passing, mut namings) = (passing_names(&operations, settings), BTreeMap::new());
+        let successors = successors(&operations, settings);
         for operation in &operations {
             match &operation.call {
                 Call::Named(message, naming) => _ = namings.insert(*message, *naming),
@@ -208,7 +229,7 @@ impl<'a> Address<'a> {
                     known.expires_by =
                         timing.ttl.map(|(_, most)| known.completed.saturating_add(most));
                     // It joins the order at some time after its delay, at an unknown place.
-                    if timing.delay.is_some() {
+                    if timing.delay.is_some() || successors.contains(message) {
                         known.completed = Duration::MAX;
                     }
                     indexes.insert(*message, index);
@@ -242,6 +263,7 @@ impl<'a> Address<'a> {
             deliveries,
             settled,
             namings,
+            successors,
             is_reordered,
         }
     }
@@ -442,12 +464,26 @@ impl<'a> Address<'a> {
                 }
                 (Call::Count(..), _) => push(None),
                 (Call::Idle(_), _) => {
-                    push(Some(Step::Idle { since: operation.invoked, is_key_paused }));
+                    let since = operation.invoked;
+                    let is_held_back = self.may_be_held_back(message, since);
+                    push(Some(Step::Idle { since, is_key_paused, is_held_back }));
                     push(None);
                 }
             }
         }
         steps
+    }
+
+    /// Whether `message` can be a successor, and any message can still pause at this time.
+    fn may_be_held_back(&self, message: &Message<'_>, at: Duration) -> bool {
+        let pauses = |one: &&Operation| match one.call {
+            Call::Settle(_, Settlement::Nack(delay) | Settlement::Defer(delay)) => {
+                one.outcome != Outcome::Failed && one.invoked + delay > at
+            }
+            _ => false,
+        };
+        message.bodies.iter().any(|body| self.successors.contains(body))
+            && self.operations.iter().any(pauses)
     }
 
     /// What a publish that has not failed means for `message`, which may be another one.
@@ -463,9 +499,11 @@ impl<'a> Address<'a> {
         };
         let (is_own, naming) = (message.bodies.contains(body), self.namings.get(body).copied());
         let at = |step, is_optional| Pending { step: Some(step), is_optional, ..pending };
-        let own = |is_optional| match (*timing == Timing::default(), self.settings.max_age) {
+        let delay = timing.delay.or(self.successors.contains(body).then_some(Duration::ZERO));
+        let timing = Timing { delay, ..*timing };
+        let own = |is_optional| match (timing == Timing::default(), self.settings.max_age) {
             (true, None) => at(Step::Publish(*body, *position), is_optional),
-            _ => at(Step::PublishTimed(*body, *position, *timing, operation.invoked), is_optional),
+            _ => at(Step::PublishTimed(*body, *position, timing, operation.invoked), is_optional),
         };
         if message.name.is_none() || message.name != dedup_key.as_deref() {
             return Vec::from_iter(is_own.then(|| own(pending.is_optional)));
@@ -487,7 +525,8 @@ impl<'a> Address<'a> {
             delivered.or(is_stored.then_some(pending.until)).map(|it| it.min(pending.until));
         let taken = until.map(|until| Pending { until, ..at(Step::NameTaken, false) });
         let replaced = (naming == Some(Naming::Replaces)).then(|| at(Step::Replace, true));
-        replaced.into_iter().chain(taken).collect()
+        let succeeded = self.successors.contains(body).then(|| at(Step::Succeed, true));
+        replaced.into_iter().chain(succeeded).chain(taken).collect()
     }
 
     /// What `delivery` means for `message`, which may be another one.

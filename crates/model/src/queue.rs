@@ -118,6 +118,8 @@ pub enum Step {
     Cancel,
     /// Another message takes its place.
     Replace,
+    /// Another message is stored as its successor, because some group has leased this one.
+    Succeed,
     /// Another message has taken its deduplication key.
     NameTaken,
     /// Another message is not stored, because this one has its deduplication key.
@@ -152,6 +154,8 @@ pub enum Step {
         since: Duration,
         /// Whether another message of the key pauses.
         is_key_paused: bool,
+        /// Whether it can be the successor of a message that pauses, or waits behind one.
+        is_held_back: bool,
     },
 }
 
@@ -255,6 +259,8 @@ impl State {
             // Of the versions of a message, only one ever runs.
             Step::Replace if self.was_leased || !self.is_stored() => None,
             Step::Replace => self.after(Step::Cancel, now, settings),
+            Step::Succeed if matches!(self.stage, Stage::Absent | Stage::Delayed(_)) => None,
+            Step::Succeed => Some(Self { is_unnamed: true, ..self }),
             Step::NameTaken => only_if(self.stage == Stage::Absent || self.is_unnamed),
             Step::Duplicated => {
                 only_if(self.stage != Stage::Absent && (!self.is_unnamed || settings.frees_names))
@@ -301,9 +307,9 @@ impl State {
             // What became due is delivered at once (P7).
             Step::Downtime => Some(self.made_due(now)),
             // Nothing is lost or stuck (P1), and no key holds up another (P3).
-            Step::Idle { since, is_key_paused } => only_if(match self.stage {
+            Step::Idle { since, is_key_paused, is_held_back } => only_if(match self.stage {
                 Stage::Ready(from) => from > since || is_key_paused,
-                Stage::Delayed(from) => from + DELAY_ERROR > since,
+                Stage::Delayed(from) => from + DELAY_ERROR > since || is_held_back,
                 Stage::Leased(_) => false,
                 Stage::Absent | Stage::Kept | Stage::Deleted => true,
             }),

@@ -506,6 +506,22 @@ fn only_one_version_of_a_replaced_message_runs() {
     assert_eq!(begun.named(2, Naming::Replaces).broken_rules(), ["name"]);
 }
 
+#[test]
+fn without_a_window_a_late_replacement_is_stored_and_both_messages_run() {
+    let mut begun = Story::new(Order::None).named(1, Naming::Took).deliver(1, 1, 1);
+    begun.0.addresses.get_mut("a").unwrap().frees_names = true;
+    let followed = begun.named(2, Naming::Replaces);
+    let idle = || Call::Idle("g".into());
+    let paused = Settlement::Defer(Duration::from_hours(1));
+    assert_eq!(
+        followed.clone().then(Call::Settle(1, paused)).then(idle()).broken_rules(),
+        ACCEPTED
+    );
+    let settled = followed.then(Call::Settle(1, Settlement::Ack));
+    assert_eq!(settled.clone().deliver(2, 2, 1).broken_rules(), ACCEPTED);
+    assert_eq!(settled.then(idle()).broken_rules(), ["progress"]);
+}
+
 /// Behaviour B66, B68.
 #[test]
 fn a_cancellation_frees_a_name_and_a_settlement_only_where_the_address_says_so() {

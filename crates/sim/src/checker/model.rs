@@ -42,6 +42,12 @@ const REPORTED: [&str; 4] = [
     "expelled nodes returned",
 ];
 
+/// Whether the deduplication window of `address` is zero.
+fn frees_names(plan: &Plan, address: &str) -> bool {
+    let mut planned = plan.addresses.iter().filter(|it| it.address.as_str() == address);
+    planned.any(|it| it.settings.dedup_window == Some(Duration::ZERO))
+}
+
 /// One consumer process, after its end.
 #[derive(Debug)]
 struct Consumer {
@@ -190,7 +196,8 @@ impl Observed {
             let has_reason = match code {
                 // Only the hostile principal comes near these limits, whatever fails (P4).
                 Code::StorageQuota | Code::TooManyProducers => false,
-                Code::TooLate => has(Verb::Replace),
+                // Without a window it is stored as a successor.
+                Code::TooLate => has(Verb::Replace) && !frees_names(plan, &publish.address),
                 Code::MemoryFull => self.may_lack_memory(publish),
                 Code::Busy if self.may_fill_too_fast(publish, plan) => true,
                 // Behind a refused message, no leader may have looked its key up (B74).
