@@ -67,7 +67,7 @@ class Transport(virtual.Transport):
     @as_kombu()
     def establish_connection(self) -> Any:
         prefix = self.client.transport_options.get("prefix", "celery")
-        self.cluster = cluster_at(self.client.hostname, prefix, self.client.connect_timeout or 10)
+        self.cluster = cluster_at(self.client.hostname, prefix, self.client.connect_timeout)
         self.queues = self.cluster.host.connect()
         return super().establish_connection()
 

@@ -19,8 +19,8 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from .._native import Call, Message, QueueState
 from .._waiting import block, log
 from ..errors import Error
-from . import _messages, _old_layout
-from ._cluster import as_kombu, has_code, refusal
+from . import _messages, _old_layout, _once
+from ._cluster import MESSAGE_BYTES_MAX, as_kombu, has_code, refusal
 from ._messages import Outgoing, Raw
 from ._subscription import Subscription
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_MESSAGE_BYTES_MAX = 16 << 20
 # A `get` looks again after this time whether another consumer has taken the message.
 _GET_SECONDS = 0.5
 # It gives up after this time: the queue is paused, or its messages pause before a retry.
@@ -175,16 +174,18 @@ class Channel(virtual.Channel):
         outgoing = _messages.outgoing(message, exchange, routing_key)
         revoked_ids = _messages.revoked_ids(message, exchange)
         is_event = bool(exchange) and _messages.is_event(message)
+        name = None if is_event else _once.next_name()
+        must_wait = mandatory or revoked_ids or name
         try:
             if exchange and not is_event:
                 _old_layout.await_bindings(self._cluster, self, exchange, routing_key)
-            if not (mandatory or revoked_ids) and (is_event or not self.confirm_publish):
+            if not must_wait and (is_event or not self.confirm_publish):
                 calls = self._cluster.events if is_event else self._cluster.unconfirmed
                 calls.add(block(self._host.publish_later(outgoing, is_event)))
                 return
             self._cluster.unconfirmed.check(waits=True)
-            if not block(self._host.publish(outgoing)):
-                self._unrouted(message, outgoing, mandatory)
+            if not self._publish(outgoing, name):
+                self._unrouted(message, outgoing, mandatory, name)
             if revoked_ids:
                 self._revoke(revoked_ids)
         except Error as error:
@@ -195,7 +196,15 @@ class Channel(virtual.Channel):
             # second call could store it twice.
             raise OperationalError(str(error)) from error
 
-    def _unrouted(self, message: Raw, outgoing: Outgoing, mandatory: bool) -> None:
+    def _publish(self, outgoing: Outgoing, name: str | None) -> int:
+        """Returns the number of queues that have the message. With a name, they store it once."""
+        if name:
+            return _once.publish(self._cluster, outgoing, name)
+        return block(self._host.publish(outgoing))
+
+    def _unrouted(
+        self, message: Raw, outgoing: Outgoing, mandatory: bool, name: str | None
+    ) -> None:
         """RabbitMQ drops a message without a queue. A task must not vanish like that."""
         if mandatory:
             error = error_for_code(_NO_ROUTE, "NO_ROUTE", (60, 50), AMQPNotImplementedError)
@@ -216,9 +225,9 @@ class Channel(virtual.Channel):
             address = self._host.address_of(outgoing.routing_key)
             client = self._cluster.client
             client.create_address(
-                address, "none", message_bytes_max=_MESSAGE_BYTES_MAX, dedup_window=0
+                address, "none", message_bytes_max=MESSAGE_BYTES_MAX, dedup_window=0
             )
-            if not block(self._host.publish(outgoing)):
+            if not self._publish(outgoing, name):
                 raise OperationalError(f"the task is not stored: {address} was removed again")
 
     def _revoke(self, task_ids: list[str]) -> None:

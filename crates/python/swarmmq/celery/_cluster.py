@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import functools
 import os
 import sys
 import threading
@@ -15,10 +16,12 @@ from amqp import exceptions
 
 from .._native import Call, VirtualHost
 from .._waiting import block, log
-from ..blocking import Client, connect
+from ..blocking import Client, Producer, connect
 from ..errors import ConfigurationError, Error, FailedError, InvalidError
 
 GROUP = "default"
+MESSAGE_BYTES_MAX = 16 << 20
+_CONNECT_SECONDS = 10
 _CALL_SECONDS = 30
 # Celery would drop the next step of a chain after an error, and acknowledge the task.
 _CALL_SECONDS_IN_TASK = 3600
@@ -31,7 +34,7 @@ _REFUSALS = {
 }
 
 
-def has_code(error: Error, *codes: str) -> bool:
+def has_code(error: Exception, *codes: str) -> bool:
     return isinstance(error, FailedError) and error.code in codes
 
 
@@ -101,17 +104,23 @@ class Cluster:
     def is_open(self) -> bool:
         return self.client.connection_state not in ("closed", "rejected")
 
+    @functools.cached_property
+    def producer(self) -> Producer:
+        """For messages with names of their own."""
+        return self.client.producer(deadline=self.call_seconds)
+
 
 _clusters: dict[tuple[int, str, str, bool], Cluster] = {}
 
 
-def cluster_at(url: str, prefix: str, connect_timeout: float) -> Cluster:
+def cluster_at(url: str, prefix: str, connect_timeout: float | None) -> Cluster:
     is_in_task = _is_in_task()
     key = os.getpid(), url, prefix, is_in_task
     known = _clusters.get(key)
     if known and known.is_open:
         return known
     deadline = _CALL_SECONDS_IN_TASK if is_in_task else _CALL_SECONDS
+    connect_timeout = connect_timeout or _CONNECT_SECONDS
     client = connect(
         None if url.rstrip("/") == "swarmmq:" else url,
         connect_timeout=_CALL_SECONDS_IN_TASK if is_in_task else connect_timeout,
