@@ -8,6 +8,7 @@ use pyo3::{
     types::{PyByteArray, PyBytes, PyDateTime, PyDelta, PyDict, PyMemoryView, PyString},
 };
 use swarmmq_client::{Bytes, Order, StartAt, WallTime};
+use swarmmq_protocol::time::parse_duration;
 
 use crate::error::invalid;
 
@@ -38,10 +39,14 @@ pub(crate) fn each_option<'py>(
     Ok(())
 }
 
-/// Seconds, or a `timedelta`.
+/// Seconds, a `timedelta`, or text as on the command line.
 pub(crate) fn duration(value: &Value<'_>) -> PyResult<Duration> {
     let seconds: f64 = if value.is_instance_of::<PyDelta>() {
         value.call_method0("total_seconds")?.extract()?
+    } else if let Ok(text) = value.extract::<&str>() {
+        let why =
+            || invalid(format!("a duration is like 200ms, 30s, 10m, 12h or 7d, not {text:?}"));
+        parse_duration(text).ok_or_else(why)?.as_secs_f64()
     } else {
         value.extract()?
     };
@@ -49,6 +54,11 @@ pub(crate) fn duration(value: &Value<'_>) -> PyResult<Duration> {
         return Err(invalid(format!("a duration is from 0 s to 100 years, not {seconds} s")));
     }
     Ok(Duration::from_secs_f64(seconds))
+}
+
+#[pyfunction]
+pub(crate) fn seconds(time: &Value<'_>) -> PyResult<f64> {
+    duration(time).map(|it| it.as_secs_f64())
 }
 
 pub(crate) fn optional_duration(value: &Value<'_>) -> PyResult<Option<Duration>> {

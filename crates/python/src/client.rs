@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pyo3::{prelude::*, types::PyDict};
 use swarmmq_client::{
-    self as client, Address, AdminRequest, Browsed, Cancellation, Code, ConnectionState, Cursor,
+    self as client, Address, AdminRequest, Browsed, Code, ConnectionState, Cursor,
     DeadLetterFilter, Deletion, Error, GroupName, LeaseReceipt, ListedMessage, MessageId,
     MessageState, Options, ReceiptStatus, RunOutcome, Selector, SwarmMq, Zone,
     admin::message::{LISTED_MAX, MessageRef},
@@ -20,6 +20,7 @@ use crate::{
     follower::Follower,
     message::{Message, ReplyFields},
     producer::{self, Producer, TraceContext},
+    records::cancellation,
     runtime::{Owned, Runtime},
 };
 
@@ -78,7 +79,11 @@ pub(crate) fn clients_ended(wait: &Value<'_>) -> PyResult<Call> {
 }
 
 impl Client {
-    fn call<T, F>(&self, operation: impl FnOnce(SwarmMq) -> F) -> PyResult<Call>
+    pub(crate) fn parts(&self) -> PyResult<(&SwarmMq, &'static Runtime)> {
+        Ok((self.0.get()?, self.0.runtime))
+    }
+
+    pub(crate) fn call<T, F>(&self, operation: impl FnOnce(SwarmMq) -> F) -> PyResult<Call>
     where
         F: Future<Output = Result<T, Error>> + Send + 'static,
         T: for<'py> IntoPyObject<'py> + Clone + Send + Sync + 'static,
@@ -86,7 +91,7 @@ impl Client {
         Ok(Call::new(self.0.runtime, operation(self.0.get()?.clone())))
     }
 
-    fn unit<F>(&self, operation: impl FnOnce(SwarmMq) -> F) -> PyResult<Call>
+    pub(crate) fn unit<F>(&self, operation: impl FnOnce(SwarmMq) -> F) -> PyResult<Call>
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
     {
@@ -302,13 +307,7 @@ impl Client {
 
     fn cancel_message(&self, message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Call> {
         let message = selector(message, dedup_key)?;
-        self.call(|client| async move {
-            Ok(match client.cancel_message(message).await? {
-                Cancellation::Cancelled { .. } => "done",
-                Cancellation::TooLate => "too_late",
-                _ => "gone",
-            })
-        })
+        self.call(|client| async move { client.cancel_message(message).await.map(cancellation) })
     }
 
     fn run_message(&self, message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Call> {
@@ -405,7 +404,7 @@ impl Client {
 }
 
 /// * `message`: an id, or with a `dedup_key` an address.
-fn selector(message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Selector> {
+pub(crate) fn selector(message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Selector> {
     match dedup_key {
         Some(key) => Ok(Selector::Name(message.to_owned(), bytes(key)?)),
         None => MessageId::parse(message)

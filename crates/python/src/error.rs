@@ -5,7 +5,7 @@
 //! process aborts if Rust has frames there.
 
 use pyo3::{PyErr, Python, import_exception};
-use swarmmq_client::{Error, Outcome};
+use swarmmq_client::{Code, Error, Outcome};
 
 macro_rules! exceptions {
     ($($name:ident),*) => {
@@ -24,7 +24,10 @@ exceptions!(
     FailedError,
     ForkError,
     InvalidError,
+    JobFailedError,
     LeaseLostError,
+    NoSuchJobError,
+    RecordGoneError,
     UndecryptableError,
     UnknownOutcomeError,
     UnreachableError
@@ -45,6 +48,9 @@ pub(crate) fn exception(error: &Error) -> PyErr {
         Error::Open { .. } => UndecryptableError::new_err(arguments),
         Error::LeaseLost => LeaseLostError::new_err(arguments),
         Error::Closed => ClosedError::new_err(arguments),
+        Error::Failed { code: Code::JobFailed, .. } => JobFailedError::new_err(arguments),
+        Error::Failed { code: Code::NoSuchJob, .. } => NoSuchJobError::new_err(arguments),
+        Error::Failed { code: Code::RecordGone, .. } => RecordGoneError::new_err(arguments),
         _ => FailedError::new_err(arguments),
     }
 }

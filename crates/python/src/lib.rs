@@ -9,15 +9,20 @@
 
 mod administration;
 mod arguments;
+mod attempt;
+mod batch;
 mod call;
 mod client;
 mod consumer;
 mod error;
 mod exchange;
 mod follower;
+mod job_client;
 mod message;
 mod producer;
+mod records;
 mod runtime;
+mod schedules;
 mod warnings;
 mod worker;
 
@@ -27,13 +32,19 @@ mod native {
 
     #[pymodule_export]
     use crate::{
+        arguments::seconds,
+        attempt::Work,
+        batch::Batch,
         call::{Call, Mailbox},
         client::{Client, clients_ended, connect},
         consumer::Consumer,
         exchange::{HostConnection, QueueState, VirtualHost},
         follower::Follower,
+        job_client::JobClient,
         message::Message,
-        producer::{Producer, Receipt, Schedule},
+        producer::{Producer, Receipt, Schedule, check_message},
+        records::{JobHandle, Record},
+        schedules::check_schedule,
         warnings::take_warnings,
         worker::{Event, Worker},
     };

@@ -10,8 +10,8 @@ use pyo3::{
     types::{PyBytes, PyDateTime, PyDict, PyTzInfo},
 };
 use swarmmq_client::{
-    Bytes, DeliveryOptions, Due, Leased, MessageId, Offset, Position, Received, Reply, ReplyTo,
-    Seen, ShardId, WallTime,
+    BatchId, Bytes, DeliveryOptions, Due, Leased, MessageId, Offset, Position, Received, Reply,
+    ReplyTo, Seen, ShardId, WallTime,
 };
 
 use crate::{
@@ -31,6 +31,7 @@ struct Content {
     address: String,
     sender: Arc<str>,
     delivery: DeliveryOptions,
+    batch: Option<BatchId>,
     key: Option<Bytes>,
     headers: Vec<(String, Bytes)>,
     body: Bytes,
@@ -56,6 +57,7 @@ macro_rules! content {
             address: $from.address.clone(),
             sender: $from.sender.clone(),
             delivery: $from.delivery,
+            batch: $from.delivery.job.batch.map(|it| it.batch),
             key: $from.key.clone(),
             headers: $from.headers.clone(),
             body: $from.body.clone(),
@@ -74,14 +76,14 @@ macro_rules! content {
 
 /// A message as `pickle` keeps it: its origin, its content, its delivery and its times.
 type Pickled = (
-    (Option<String>, String, String, u64),
+    (String, String, String, u64),
     (Vec<u8>, Option<Vec<u8>>, Vec<(String, Vec<u8>)>),
     (u32, bool, String),
     (Option<u64>, Option<Duration>, Option<Duration>),
 );
 
-/// That of all messages that tests make by hand.
-const MADE_ID: &str = "00000000000000000000000000000000-1-1-1";
+/// The arguments of `Message._of`.
+type Reduced = (Pickled, u32, u64, Option<String>);
 
 pub(crate) fn parse_id(text: &str) -> PyResult<MessageId> {
     MessageId::parse(text).ok_or_else(|| invalid("this is no id of a message"))
@@ -89,6 +91,20 @@ pub(crate) fn parse_id(text: &str) -> PyResult<MessageId> {
 
 fn date_time(py: Python<'_>, time: WallTime) -> PyResult<Bound<'_, PyDateTime>> {
     PyDateTime::from_timestamp(py, time.0 as f64 / 1e3, Some(&*PyTzInfo::utc(py)?))
+}
+
+/// Becomes a `datetime` in UTC.
+#[derive(Clone)]
+pub(crate) struct Time(pub(crate) WallTime);
+
+impl<'py> IntoPyObject<'py> for Time {
+    type Target = PyDateTime;
+    type Output = Bound<'py, PyDateTime>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        date_time(py, self.0)
+    }
 }
 
 impl Message {
@@ -112,7 +128,7 @@ impl Message {
         reply_to.ok_or_else(|| invalid("this message is no request; check is_request first"))
     }
 
-    fn delivery(&self) -> PyResult<(Arc<Received>, &'static Runtime)> {
+    pub(crate) fn delivery(&self) -> PyResult<(Arc<Received>, &'static Runtime)> {
         let received = self.0.received.as_ref();
         let received = received.ok_or_else(|| invalid("this message is not from a consumer"))?;
         Ok((Arc::clone(received.get()?), received.runtime))
@@ -218,6 +234,12 @@ impl Message {
         self.0.delivery.ttl
     }
 
+    /// Id of the batch that it is a job of, if any.
+    #[getter]
+    fn batch(&self) -> Option<String> {
+        self.0.batch.map(|it| it.to_string())
+    }
+
     /// Why the message is a dead letter; empty for other messages.
     #[getter]
     fn dead_reason(&self) -> &str {
@@ -237,33 +259,31 @@ impl Message {
     }
 
     /// The copy is a plain message, which cannot be settled.
-    fn __reduce__<'py>(
-        &self,
-        py: Python<'py>,
-    ) -> PyResult<(Bound<'py, PyAny>, (Pickled, u32, u64))> {
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyAny>, Reduced)> {
         let it = &*self.0;
         let headers = it.headers.iter().map(|(name, value)| (name.clone(), value.to_vec()));
         let at = if let Some(Due::At(time)) = it.delivery.due { Some(time.0) } else { None };
         let fields = (
-            (Some(self.id()), it.address.clone(), it.sender.to_string(), it.published_at.0),
+            (self.id(), it.address.clone(), it.sender.to_string(), it.published_at.0),
             (it.body.to_vec(), self.key().map(<[u8]>::to_vec), headers.collect()),
             (it.attempt, it.redelivered, it.dead_reason.clone()),
             (at, self.delay(), self.ttl()),
         );
-        Ok((py.get_type::<Self>().getattr("_of")?, (fields, it.shard.0, it.offset.0)))
+        Ok((py.get_type::<Self>().getattr("_of")?, (fields, it.shard.0, it.offset.0, self.batch())))
     }
 
     #[staticmethod]
-    #[pyo3(signature = (fields, shard = 0, offset = 0))]
-    fn _of(fields: Pickled, shard: u32, offset: u64) -> PyResult<Self> {
+    #[pyo3(signature = (fields, shard = 0, offset = 0, batch = None))]
+    fn _of(fields: Pickled, shard: u32, offset: u64, batch: Option<&str>) -> PyResult<Self> {
         let ((id, address, sender, published_ms), (body, key, headers), delivery, times) = fields;
         let ((attempt, redelivered, dead_reason), (at, delay, ttl)) = (delivery, times);
         let due = at.map(|ms| Due::At(WallTime(ms))).or(delay.map(Due::After));
         Ok(Self(Arc::new(Content {
-            id: parse_id(id.as_deref().unwrap_or(MADE_ID))?,
+            id: parse_id(&id)?,
             address,
             sender: sender.into(),
             delivery: DeliveryOptions { due, ttl, ..DeliveryOptions::default() },
+            batch: batch.map(crate::batch::parse_id).transpose()?,
             key: key.map(Bytes::from),
             headers: headers.into_iter().map(|(name, value)| (name, value.into())).collect(),
             body: body.into(),
@@ -314,7 +334,10 @@ impl Message {
     }
 }
 
-fn headers<'py>(py: Python<'py>, all: &[(String, Bytes)]) -> PyResult<Bound<'py, PyDict>> {
+pub(crate) fn headers<'py>(
+    py: Python<'py>,
+    all: &[(String, Bytes)],
+) -> PyResult<Bound<'py, PyDict>> {
     let headers = PyDict::new(py);
     for (name, value) in all {
         if !headers.contains(name)? {

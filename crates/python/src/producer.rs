@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use pyo3::{prelude::*, types::PyDict};
-use swarmmq_client::{self as client, Code, Due, Error, Priority, ProducerOptions};
+use pyo3::{exceptions::PyTypeError, prelude::*, types::PyDict};
+use swarmmq_client::{self as client, Address, Code, Due, Error, Priority, ProducerOptions};
+use swarmmq_protocol::job::keep_seconds;
 use tokio::sync::Mutex;
 
 use crate::{
     arguments::{Value, bytes, duration, each_option, order, time},
+    batch::{Batch, callbacks},
     call::Call,
     error::{exception, invalid},
     message::Message,
@@ -91,6 +93,16 @@ impl Producer {
         Ok(Schedule(Owned::new(self.0.runtime, schedule)))
     }
 
+    fn batch(
+        &self,
+        on_success: &Value<'_>,
+        on_failure: &Value<'_>,
+        context: TraceContext,
+    ) -> PyResult<Call> {
+        let (callbacks, runtime) = (callbacks(on_success, on_failure, context)?, self.0.runtime);
+        self.call(|it| async move { Ok(Batch::new(runtime, it.batch(callbacks).await?)) })
+    }
+
     fn flush(&self) -> PyResult<Call> {
         let producer = self.0.get()?.clone();
         Ok(Call::unit(self.0.runtime, async move {
@@ -140,6 +152,29 @@ pub(crate) fn options(given: &Bound<'_, PyDict>) -> PyResult<(ProducerOptions, V
     Ok((options, revealed))
 }
 
+/// Converts a `NewMessage` of Python.
+pub(crate) fn new_message(given: &Value<'_>, context: TraceContext) -> PyResult<client::Message> {
+    let Ok(options) = given.getattr("options") else {
+        let kind = given.get_type().name()?;
+        return Err(PyTypeError::new_err(format!("expected a NewMessage, not {kind}")));
+    };
+    let address: String = given.getattr("address")?.extract()?;
+    let message = client::Message::new(address, bytes(&given.getattr("body")?)?);
+    with_options(message, options.cast()?, context)
+}
+
+/// Raises for a `NewMessage` with an invalid address, or with an option of a wrong name or type.
+#[pyfunction]
+pub(crate) fn check_message(message: &Value<'_>) -> PyResult<()> {
+    let given = new_message(message, None)?.address;
+    Address::parse(&given).map(drop).map_err(|error| exception(&Error::Name { given, error }))
+}
+
+/// At least 1, because 0 leaves the pause to the address.
+fn pause_ms(value: &Value<'_>) -> PyResult<u32> {
+    Ok(u32::try_from(duration(value)?.as_millis()).unwrap_or(u32::MAX).max(1))
+}
+
 pub(crate) fn with_options(
     mut message: client::Message,
     options: &Bound<'_, PyDict>,
@@ -167,6 +202,14 @@ pub(crate) fn with_options(
                 message.delivery.priority = Priority::parse(value.extract()?)
                     .ok_or_else(|| invalid("a priority is high, normal or low"))?;
             }
+            "keep" => message.delivery.job.keep_s = keep_seconds(duration(value)?),
+            "unique" => message.delivery.job.is_unique = value.extract()?,
+            "attempts" => match value.extract()? {
+                0 => return Err(invalid("a message has at least 1 attempt")),
+                count => message.delivery.job.attempts_max = count,
+            },
+            "backoff" => message.delivery.job.backoff_first_ms = pause_ms(value)?,
+            "max_backoff" => message.delivery.job.backoff_max_ms = pause_ms(value)?,
             "traced" => message.is_traced = value.extract()?,
             _ => return Ok(false),
         }
@@ -195,9 +238,11 @@ fn add_context(message: &mut client::Message, context: Vec<(String, String)>) {
 
 /// Confirms that a message is durable.
 #[pyclass(frozen, eq, module = "swarmmq")]
-#[derive(Clone, PartialEq)]
+#[derive(Clone)]
 pub(crate) struct Receipt {
-    id: client::MessageId,
+    /// `None`: this is a pickled copy.
+    pub(crate) original: Option<client::Receipt>,
+    pub(crate) id: client::MessageId,
     /// Shard that stores the message.
     #[pyo3(get)]
     shard: u32,
@@ -216,10 +261,22 @@ pub(crate) struct Receipt {
 type Pickled = (String, u32, Option<u64>, bool, bool);
 
 impl From<client::Receipt> for Receipt {
-    fn from(
-        client::Receipt { id, shard, offset, duplicate, deduplicated, .. }: client::Receipt,
-    ) -> Self {
-        Self { id, shard: shard.0, offset: offset.map(|it| it.0), duplicate, deduplicated }
+    fn from(original: client::Receipt) -> Self {
+        let client::Receipt { id, shard, offset, duplicate, deduplicated, .. } = original;
+        let (shard, offset) = (shard.0, offset.map(|it| it.0));
+        Self { original: Some(original), id, shard, offset, duplicate, deduplicated }
+    }
+}
+
+impl Receipt {
+    fn pickled(&self) -> Pickled {
+        (self.id(), self.shard, self.offset, self.duplicate, self.deduplicated)
+    }
+}
+
+impl PartialEq for Receipt {
+    fn eq(&self, other: &Self) -> bool {
+        self.pickled() == other.pickled()
     }
 }
 
@@ -236,14 +293,14 @@ impl Receipt {
     }
 
     fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyAny>, (Pickled,))> {
-        let fields = (self.id(), self.shard, self.offset, self.duplicate, self.deduplicated);
-        Ok((py.get_type::<Self>().getattr("_of")?, (fields,)))
+        Ok((py.get_type::<Self>().getattr("_of")?, (self.pickled(),)))
     }
 
     #[staticmethod]
     fn _of(fields: Pickled) -> PyResult<Self> {
         let (id, shard, offset, duplicate, deduplicated) = fields;
-        Ok(Self { id: crate::message::parse_id(&id)?, shard, offset, duplicate, deduplicated })
+        let id = crate::message::parse_id(&id)?;
+        Ok(Self { original: None, id, shard, offset, duplicate, deduplicated })
     }
 
     fn _node_span(&self) -> (u128, u64) {

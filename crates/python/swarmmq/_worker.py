@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Generic, TypeVar
 
 from . import _native
 from ._native import Message
@@ -24,6 +25,8 @@ from ._threads import Threads
 from ._waiting import log, wait
 from .errors import Error, InvalidError
 from .options import Duration
+
+M = TypeVar("M", bound=Message)
 
 # With more handlers that ignore their cancellation, the worker raises an error, so that its
 # process can be restarted.
@@ -57,8 +60,10 @@ class DeadLetter(Exception):
 
 
 @dataclass(frozen=True)
-class Settings:
+class Settings(Generic[M]):
     consumer: _native.Consumer
+    wrap: Callable[[Message], M]
+    """Makes the argument of the handler."""
     span: Callable[[Message], AbstractContextManager[None]]
     concurrency: int
     grace: Duration
@@ -66,7 +71,7 @@ class Settings:
 
 
 async def run_tasks(
-    settings: Settings, handler: Callable[[Message], Awaitable[object]], stop: asyncio.Event | None
+    settings: Settings[M], handler: Callable[[M], Awaitable[object]], stop: asyncio.Event | None
 ) -> None:
     """Runs a worker whose jobs are tasks."""
     stop = stop or asyncio.Event()
@@ -75,28 +80,29 @@ async def run_tasks(
 
 
 def run_threads(
-    settings: Settings, handler: Callable[[Message], object], stop: threading.Event | None
+    settings: Settings[M], handler: Callable[[M], object], stop: threading.Event | None
 ) -> None:
     """Runs a worker whose jobs are in threads, with an event loop of its own."""
     if inspect.iscoroutinefunction(handler):
         raise TypeError("this worker needs a blocking handler; use swarmmq.aio for `async def`")
     stop = stop or threading.Event()
     _check_types(handler, stop, threading.Event)
-    threads, is_stopped = Threads(), stop.is_set
+    threads = Threads()
 
-    async def in_thread(message: Message) -> object:
+    async def in_thread(message: M) -> object:
         return await threads.run(lambda: handler(message))
-
-    async def stopped() -> None:
-        while not is_stopped():
-            await asyncio.sleep(_STOP_POLL_SECONDS)
 
     try:
         # The factory keeps the event loop that the program has set for this thread.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            runner.run(_Worker(settings, in_thread, is_stopped).run(stopped))
+            runner.run(_Worker(settings, in_thread, stop.is_set).run(lambda: until_set(stop)))
     finally:
         threads.close()
+
+
+async def until_set(event: threading.Event) -> None:
+    while not event.is_set():
+        await asyncio.sleep(_STOP_POLL_SECONDS)
 
 
 def _check_types(handler: object, stop: object, event: type) -> None:
@@ -162,6 +168,8 @@ def _keep_signals_from_children() -> None:
 
 
 def _seconds(name: str, duration: Duration) -> float:
+    if isinstance(duration, str):
+        return _native.seconds(duration)
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if not seconds >= 0:
         raise InvalidError(f"{name} is at least 0 s, not {seconds} s", "invalid_argument")
@@ -181,8 +189,8 @@ class _NotStarted(Exception):
 class _Worker:
     def __init__(
         self,
-        settings: Settings,
-        handler: Callable[[Message], Awaitable[object]],
+        settings: Settings[M],
+        handler: Callable[[M], Awaitable[object]],
         is_stopped: Callable[[], bool],
     ) -> None:
         if not 1 <= settings.concurrency < 2**32:
@@ -192,7 +200,8 @@ class _Worker:
         grace_seconds = _seconds("grace", settings.grace)
         self._native = settings.consumer.work(settings.concurrency, grace_seconds, timeout_seconds)
         self._span = settings.span
-        self._handler = handler
+        self._wrap: Callable[[Message], Any] = settings.wrap
+        self._handler: Callable[[Any], Awaitable[object]] = handler
         self._is_stopped = is_stopped
         self._jobs: dict[int, _Job] = {}
         self._cancelled: set[int] = set()
@@ -244,7 +253,7 @@ class _Worker:
         try:
             with self._span(message):
                 # An ordinary function has done its work by now.
-                started: object = self._handler(message)
+                started: object = self._handler(self._wrap(message))
                 result = await started if inspect.isawaitable(started) else started
                 if inspect.iscoroutine(result):
                     result.close()

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from asyncio import Event
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack, overload
 
 from . import _native, _worker
+from ._aio_jobs import Attempt, Batch, JobHandle, send_span
 from ._native import Message, Receipt
+from ._new_message import NewMessage
 from ._waiting import close_at_exit, log, opens, wait
 from .errors import ClosedError, ConfigurationError, InvalidError, UndecryptableError
+from .job_records import AddressJobs, BatchInfo, ScheduleInfo
 from .options import (
     AddressOptions,
     ConnectionState,
@@ -21,6 +26,7 @@ from .options import (
     Order,
     ProducerOptions,
     ReceiptStatus,
+    ScheduleOptions,
     SendOptions,
     Start,
     SubscribeOptions,
@@ -31,8 +37,11 @@ if TYPE_CHECKING:
     from ._tracing import Tracing
 
 __all__ = [
+    "Attempt",
+    "Batch",
     "Client",
     "Consumer",
+    "JobHandle",
     "Pending",
     "Producer",
     "Puller",
@@ -75,6 +84,7 @@ class Client:
 
     def __init__(self, native: _native.Client, tracing: Tracing | None) -> None:
         self._native = native
+        self._jobs = _native.JobClient(native)
         self._tracing = tracing
         close_at_exit(self)
 
@@ -127,7 +137,7 @@ class Client:
         `UnknownOutcomeError`: no reply came, but a responder may have done its work. `FailedError`
         with code `no_such_address`: no responder has ever subscribed.
         """
-        with self._send_span(address) as context:
+        with send_span(self._tracing, address) as context:
             return Reply(
                 *await wait(self._native.request(address, body, timeout, options, context))
             )
@@ -268,8 +278,96 @@ class Client:
         """
         return Redriven(*await wait(self._native.redrive(address, group, reason)))
 
-    def _send_span(self, address: str) -> AbstractContextManager[list[tuple[str, str]] | None]:
-        return self._tracing.send(address) if self._tracing else nullcontext()
+    def job(
+        self,
+        id: str | Receipt | None = None,
+        *,
+        address: str | None = None,
+        dedup_key: Data | None = None,
+        group: str | None = None,
+    ) -> JobHandle:
+        """Names the job with this id or receipt, or the latest with `address` and `dedup_key`.
+
+        It sends nothing. With an id, `address` saves a search in all shards. Without `group` the
+        record is that of the only group, or of `default`.
+        """
+        job = id if dedup_key is None else address
+        if job is None or (id is not None and dedup_key is not None):
+            why = "give either the id of a job, or an address and a dedup_key"
+            raise InvalidError(why, "invalid_argument")
+        return JobHandle(self._jobs.job(job, address, dedup_key, group))
+
+    async def cancel_job(self, job: str, *, dedup_key: Data | None = None) -> MessageStatus:
+        """Like `cancel_message`, but it also stops a job that runs."""
+        return await wait(self._jobs.job(job, None, dedup_key, None).cancel())
+
+    async def keep_records(self, address: str, time: Duration) -> None:
+        """Gives new messages of `address` this `keep`, unless they have their own. 0 ends that.
+
+        It needs the rule `admin`.
+        """
+        await wait(self._jobs.keep_records(address, time))
+
+    async def kept_records(self) -> dict[str, timedelta]:
+        """The addresses that keep records, with their times."""
+        return await wait(self._jobs.kept_records())
+
+    async def address_jobs(self, address: str) -> AddressJobs:
+        """Counts what is stored for the jobs of an address. It takes a request for each shard."""
+        return AddressJobs(**await wait(self._jobs.address_jobs(address)))
+
+    async def batch_info(self, id: str) -> BatchInfo:
+        """The counts of a batch. Raises `NoSuchJobError` if the cluster does not know it."""
+        return BatchInfo(**await wait(self._jobs.batch_info(id)))
+
+    async def wait_for_batch(self, id: str, timeout: Duration | None = None) -> BatchInfo:
+        """Waits until a batch has succeeded or failed. Raises `TimeoutError` after `timeout`."""
+        return BatchInfo(**await wait(self._jobs.wait_for_batch(id, timeout)))
+
+    async def watch_batch(self, id: str, every: Duration = 0.25) -> AsyncIterator[BatchInfo]:
+        """Yields the counts of a batch at this interval, and a last time at its end."""
+        while True:
+            info = await self.batch_info(id)
+            yield info
+            if info.has_ended:
+                return
+            with suppress(TimeoutError):
+                await self.wait_for_batch(id, every)
+
+    async def set_schedule(
+        self, name: str, expression: str, message: NewMessage, **options: Unpack[ScheduleOptions]
+    ) -> ScheduleInfo:
+        """Creates a schedule that ticks while no client runs, or changes the one with this name.
+
+        `expression` has five fields as in cron, or six with the seconds first.
+        """
+        fields = await wait(self._jobs.set_schedule(name, expression, message, options))
+        return ScheduleInfo(**fields)
+
+    async def schedules(self, address: str | None = None) -> list[ScheduleInfo]:
+        """The schedules that this principal has set or may observe, by address and name."""
+        return [ScheduleInfo(**fields) for fields in await wait(self._jobs.schedules(address))]
+
+    async def schedule_message(self, address: str, name: str) -> NewMessage:
+        """What a schedule sends. Raises `NoSuchJobError` if there is none, as the next four do."""
+        body, options = await wait(self._jobs.schedule_message(address, name))
+        return NewMessage(address, body, **options)
+
+    async def run_schedule(self, address: str, name: str) -> Receipt:
+        """Sends the message of a schedule now, also if it is paused. Its ticks stay as they are."""
+        return await wait(self._jobs.run_schedule(address, name))
+
+    async def pause_schedule(self, address: str, name: str) -> None:
+        """Leaves out all ticks until `resume_schedule`."""
+        await wait(self._jobs.pause_schedule(address, name))
+
+    async def resume_schedule(self, address: str, name: str) -> None:
+        """Lets a paused schedule continue with its next tick from now on."""
+        await wait(self._jobs.resume_schedule(address, name))
+
+    async def remove_schedule(self, address: str, name: str) -> None:
+        """Removes a schedule. Its stored ticks stay."""
+        await wait(self._jobs.remove_schedule(address, name))
 
 
 class Producer:
@@ -321,7 +419,7 @@ class Producer:
 
         Fails like `send`.
         """
-        with self._client._send_span("_reply") as context:
+        with send_span(self._client._tracing, "_reply") as context:
             return await wait(self._native.reply(request, body, options, context)) is not None
 
     async def every(
@@ -336,6 +434,15 @@ class Producer:
         while True:
             if warning := await wait(schedule.next()):
                 log.warning("schedule of %s: %s", address, warning)
+
+    def batch(
+        self, *, on_success: NewMessage | None = None, on_failure: NewMessage | None = None
+    ) -> Batch:
+        """A context manager for any number of jobs, and then at most one of the two callbacks.
+
+        In a handler use `Attempt.send_batch`, because a retry would open a second batch.
+        """
+        return Batch(self._native, self._client._tracing, on_success, on_failure)
 
     async def flush(self) -> None:
         """Waits until all messages have an outcome, good or bad. Their `Pending` says which."""
@@ -359,7 +466,7 @@ class Pending(Generic[T]):
         return await wait(self._call, keep=True)
 
 
-class Received(Message):
+class Received(Attempt):
     """A message with its lease, which the client extends. Settle it once.
 
     A settlement returns when it is committed. `LeaseLostError`: nothing was settled.
@@ -372,7 +479,7 @@ class Received(Message):
     _consumer: Consumer
 
     async def ack(self) -> None:
-        """Acknowledges the message: it is done for this group."""
+        """Acknowledges the message for this group, and stores its follow-ups and its result."""
         await wait(self._ack())
 
     def ack_later(self) -> Pending[None]:
@@ -445,13 +552,13 @@ class Consumer:
         message = await wait(self._native.receive(timeout))
         if message is None:
             return None
-        received = Received(message)
+        received = Received._with(message, self._client._tracing)
         received._consumer = self
         return received
 
     async def run(
         self,
-        handler: Callable[[Message], Awaitable[object]],
+        handler: Callable[[Attempt], Awaitable[object]],
         *,
         concurrency: int = 1,
         stop: Event | None = None,
@@ -467,7 +574,8 @@ class Consumer:
         Closes the consumer. Outages do not end the worker. It raises `FailedError` if its group is
         removed, if it may not settle, or if the client is closed.
         """
-        settings = _worker.Settings(self._native, self._span, concurrency, grace, job_timeout)
+        wrap = partial(Attempt._with, tracing=self._client._tracing)
+        settings = _worker.Settings(self._native, wrap, self._span, concurrency, grace, job_timeout)
         await _worker.run_tasks(settings, handler, stop)
 
     async def close(self) -> None:

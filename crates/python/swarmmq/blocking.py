@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
+from datetime import timedelta
+from functools import partial
 from threading import Event
 from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar, Unpack, overload
 
 from . import _native, _worker
+from ._blocking_jobs import Attempt, Batch, JobHandle, send_span
 from ._native import Message, Receipt
+from ._new_message import NewMessage
 from ._waiting import block, close_at_exit, log
 from .errors import ClosedError, ConfigurationError, InvalidError, UndecryptableError
+from .job_records import AddressJobs, BatchInfo, ScheduleInfo
 from .options import (
     AddressOptions,
     ConnectionState,
@@ -21,6 +26,7 @@ from .options import (
     Order,
     ProducerOptions,
     ReceiptStatus,
+    ScheduleOptions,
     SendOptions,
     Start,
     SubscribeOptions,
@@ -31,8 +37,11 @@ if TYPE_CHECKING:
     from ._tracing import Tracing
 
 __all__ = [
+    "Attempt",
+    "Batch",
     "Client",
     "Consumer",
+    "JobHandle",
     "Pending",
     "Producer",
     "Puller",
@@ -74,6 +83,7 @@ class Client:
 
     def __init__(self, native: _native.Client, tracing: Tracing | None) -> None:
         self._native = native
+        self._jobs = _native.JobClient(native)
         self._tracing = tracing
         close_at_exit(self)
 
@@ -126,7 +136,7 @@ class Client:
         `UnknownOutcomeError`: no reply came, but a responder may have done its work. `FailedError`
         with code `no_such_address`: no responder has ever subscribed.
         """
-        with self._send_span(address) as context:
+        with send_span(self._tracing, address) as context:
             return Reply(*block(self._native.request(address, body, timeout, options, context)))
 
     def peek(
@@ -264,8 +274,96 @@ class Client:
         """
         return Redriven(*block(self._native.redrive(address, group, reason)))
 
-    def _send_span(self, address: str) -> AbstractContextManager[list[tuple[str, str]] | None]:
-        return self._tracing.send(address) if self._tracing else nullcontext()
+    def job(
+        self,
+        id: str | Receipt | None = None,
+        *,
+        address: str | None = None,
+        dedup_key: Data | None = None,
+        group: str | None = None,
+    ) -> JobHandle:
+        """Names the job with this id or receipt, or the latest with `address` and `dedup_key`.
+
+        It sends nothing. With an id, `address` saves a search in all shards. Without `group` the
+        record is that of the only group, or of `default`.
+        """
+        job = id if dedup_key is None else address
+        if job is None or (id is not None and dedup_key is not None):
+            why = "give either the id of a job, or an address and a dedup_key"
+            raise InvalidError(why, "invalid_argument")
+        return JobHandle(self._jobs.job(job, address, dedup_key, group))
+
+    def cancel_job(self, job: str, *, dedup_key: Data | None = None) -> MessageStatus:
+        """Like `cancel_message`, but it also stops a job that runs."""
+        return block(self._jobs.job(job, None, dedup_key, None).cancel())
+
+    def keep_records(self, address: str, time: Duration) -> None:
+        """Gives new messages of `address` this `keep`, unless they have their own. 0 ends that.
+
+        It needs the rule `admin`.
+        """
+        block(self._jobs.keep_records(address, time))
+
+    def kept_records(self) -> dict[str, timedelta]:
+        """The addresses that keep records, with their times."""
+        return block(self._jobs.kept_records())
+
+    def address_jobs(self, address: str) -> AddressJobs:
+        """Counts what is stored for the jobs of an address. It takes a request for each shard."""
+        return AddressJobs(**block(self._jobs.address_jobs(address)))
+
+    def batch_info(self, id: str) -> BatchInfo:
+        """The counts of a batch. Raises `NoSuchJobError` if the cluster does not know it."""
+        return BatchInfo(**block(self._jobs.batch_info(id)))
+
+    def wait_for_batch(self, id: str, timeout: Duration | None = None) -> BatchInfo:
+        """Waits until a batch has succeeded or failed. Raises `TimeoutError` after `timeout`."""
+        return BatchInfo(**block(self._jobs.wait_for_batch(id, timeout)))
+
+    def watch_batch(self, id: str, every: Duration = 0.25) -> Iterator[BatchInfo]:
+        """Yields the counts of a batch at this interval, and a last time at its end."""
+        while True:
+            info = self.batch_info(id)
+            yield info
+            if info.has_ended:
+                return
+            with suppress(TimeoutError):
+                self.wait_for_batch(id, every)
+
+    def set_schedule(
+        self, name: str, expression: str, message: NewMessage, **options: Unpack[ScheduleOptions]
+    ) -> ScheduleInfo:
+        """Creates a schedule that ticks while no client runs, or changes the one with this name.
+
+        `expression` has five fields as in cron, or six with the seconds first.
+        """
+        fields = block(self._jobs.set_schedule(name, expression, message, options))
+        return ScheduleInfo(**fields)
+
+    def schedules(self, address: str | None = None) -> list[ScheduleInfo]:
+        """The schedules that this principal has set or may observe, by address and name."""
+        return [ScheduleInfo(**fields) for fields in block(self._jobs.schedules(address))]
+
+    def schedule_message(self, address: str, name: str) -> NewMessage:
+        """What a schedule sends. Raises `NoSuchJobError` if there is none, as the next four do."""
+        body, options = block(self._jobs.schedule_message(address, name))
+        return NewMessage(address, body, **options)
+
+    def run_schedule(self, address: str, name: str) -> Receipt:
+        """Sends the message of a schedule now, also if it is paused. Its ticks stay as they are."""
+        return block(self._jobs.run_schedule(address, name))
+
+    def pause_schedule(self, address: str, name: str) -> None:
+        """Leaves out all ticks until `resume_schedule`."""
+        block(self._jobs.pause_schedule(address, name))
+
+    def resume_schedule(self, address: str, name: str) -> None:
+        """Lets a paused schedule continue with its next tick from now on."""
+        block(self._jobs.resume_schedule(address, name))
+
+    def remove_schedule(self, address: str, name: str) -> None:
+        """Removes a schedule. Its stored ticks stay."""
+        block(self._jobs.remove_schedule(address, name))
 
 
 class Producer:
@@ -315,7 +413,7 @@ class Producer:
 
         Fails like `send`.
         """
-        with self._client._send_span("_reply") as context:
+        with send_span(self._client._tracing, "_reply") as context:
             return block(self._native.reply(request, body, options, context)) is not None
 
     def every(
@@ -330,6 +428,15 @@ class Producer:
         while True:
             if warning := block(schedule.next()):
                 log.warning("schedule of %s: %s", address, warning)
+
+    def batch(
+        self, *, on_success: NewMessage | None = None, on_failure: NewMessage | None = None
+    ) -> Batch:
+        """A context manager for any number of jobs, and then at most one of the two callbacks.
+
+        In a handler use `Attempt.send_batch`, because a retry would open a second batch.
+        """
+        return Batch(self._native, self._client._tracing, on_success, on_failure)
 
     def flush(self) -> None:
         """Waits until all messages have an outcome, good or bad. Their `Pending` says which."""
@@ -353,7 +460,7 @@ class Pending(Generic[T]):
         return block(self._call, keep=True)
 
 
-class Received(Message):
+class Received(Attempt):
     """A message with its lease, which the client extends. Settle it once.
 
     A settlement returns when it is committed. `LeaseLostError`: nothing was settled.
@@ -366,7 +473,7 @@ class Received(Message):
     _consumer: Consumer
 
     def ack(self) -> None:
-        """Acknowledges the message: it is done for this group."""
+        """Acknowledges the message for this group, and stores its follow-ups and its result."""
         block(self._ack())
 
     def ack_later(self) -> Pending[None]:
@@ -439,13 +546,13 @@ class Consumer:
         message = block(self._native.receive(timeout))
         if message is None:
             return None
-        received = Received(message)
+        received = Received._with(message, self._client._tracing)
         received._consumer = self
         return received
 
     def run(
         self,
-        handler: Callable[[Message], object],
+        handler: Callable[[Attempt], object],
         *,
         concurrency: int = 1,
         stop: Event | None = None,
@@ -461,7 +568,8 @@ class Consumer:
         Closes the consumer. Outages do not end the worker. It raises `FailedError` if its group is
         removed, if it may not settle, or if the client is closed.
         """
-        settings = _worker.Settings(self._native, self._span, concurrency, grace, job_timeout)
+        wrap = partial(Attempt._with, tracing=self._client._tracing)
+        settings = _worker.Settings(self._native, wrap, self._span, concurrency, grace, job_timeout)
         _worker.run_threads(settings, handler, stop)
 
     def close(self) -> None:

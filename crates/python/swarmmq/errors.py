@@ -42,6 +42,18 @@ class LeaseLostError(FailedError):
     """The lease had ended, so nothing was settled. Another consumer has or had the message."""
 
 
+class JobFailedError(FailedError):
+    """The job is dead, cancelled or expired, so it has no result. Or a batch has failed."""
+
+
+class RecordGoneError(FailedError):
+    """The job has ended, and its record has expired or was never kept."""
+
+
+class NoSuchJobError(FailedError):
+    """The cluster knows no such job, batch or schedule."""
+
+
 class UndecryptableError(FailedError):
     """A message cannot be decrypted. Its consumer settles it as the option `undecryptable` says."""
 

@@ -6,8 +6,8 @@ from typing import Literal, TypeAlias, TypedDict
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
 """Text is sent as UTF-8, and received as bytes."""
-Duration: TypeAlias = float | timedelta
-"""A number is in seconds."""
+Duration: TypeAlias = float | timedelta | str
+"""A number is in seconds. Text has a unit: `200ms`, `30s`, `10m`, `12h`, `7d`."""
 Order: TypeAlias = Literal["total", "key", "none"]
 Start: TypeAlias = Literal["oldest", "end"] | str | datetime
 """A `datetime` needs a time zone, here and in all other arguments."""
@@ -15,6 +15,10 @@ ReceiptStatus: TypeAlias = Literal["done", "gone", "stale"]
 """Committed; the message had left its group; the lease had ended, and nothing changed."""
 MessageStatus: TypeAlias = Literal["done", "too_late", "gone"]
 """Committed; its state does not allow that, and nothing changed; it is not stored."""
+JobState: TypeAlias = Literal[
+    "delayed", "waiting", "running", "retrying", "succeeded", "dead", "cancelled", "expired", "gone"
+]
+"""`gone`: the job has ended, and its record has expired or was never kept."""
 ConnectionState: TypeAlias = Literal["connected", "degraded", "disconnected", "rejected", "closed"]
 
 
@@ -69,6 +73,36 @@ class SendOptions(TypedDict, total=False):
     """For the orders `key` and `none`."""
     traced: bool
     """Nodes record each step of the message, for `swarmmq trace`."""
+    keep: Duration | None
+    """The job has a record with its result, which stays this long after its end."""
+    unique: bool | None
+    """Its name means "one waiting at a time". A send during the run stores one successor."""
+    attempts: int | None
+    """Failed attempts after which it is a dead letter, in place of those of its address."""
+    backoff: Duration | None
+    """Pause after its first failed attempt. It doubles with each further one."""
+    max_backoff: Duration | None
+    """Longest such pause."""
+
+
+class ScheduleOptions(TypedDict, total=False):
+    zone: str
+    """A name of the IANA database. Default `UTC`."""
+    catch_up: Duration
+    """How late a tick may come after an outage. Older ones are left out. Default 1 hour."""
+    skip_overlap: bool
+    """Leave a tick out while the one before it waits or runs. Default false."""
+
+
+class WorkerOptions(TypedDict, total=False):
+    concurrency: int
+    """Jobs that run at a time. Default 8."""
+    grace: Duration
+    """Time that running jobs have after the stop. Default 10 s."""
+    job_timeout: Duration | None
+    """A longer attempt is cancelled, and counts as failed. Default: none."""
+    only: list[str] | None
+    """The addresses whose jobs it runs. Default: all."""
 
 
 class SubscribeOptions(TypedDict, total=False):

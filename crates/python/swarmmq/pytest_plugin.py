@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from . import Client, connect
+from ._connection import close_all
 from .testing import Cluster
 
 
@@ -16,12 +17,13 @@ def pytest_configure(config: pytest.Config) -> None:
 def swarmmq_cluster(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Cluster]:
-    """A new, empty cluster for this test. `connect()` without a URL reaches it."""
+    """A new, empty cluster for this test. `connect()` and `Jobs()` without a URL reach it."""
     marker = request.node.get_closest_marker("swarmmq")
     with Cluster(*marker.args, **marker.kwargs) if marker else Cluster() as cluster:
         for name, value in cluster.environment.items():
             monkeypatch.setenv(name, value)
         yield cluster
+        close_all()
 
 
 @pytest.fixture

@@ -1,7 +1,9 @@
 """What the tests share. All of them use the installed wheel and real nodes."""
 
+import pathlib
 import subprocess
 import sys
+import sysconfig
 import textwrap
 import time
 from collections.abc import Callable, Iterator
@@ -13,6 +15,7 @@ import swarmmq
 from swarmmq.testing import Cluster
 
 Start: TypeAlias = Callable[[str], subprocess.Popen[str]]
+StartWorker: TypeAlias = Callable[..., subprocess.Popen[str]]
 
 
 @pytest.fixture
@@ -29,6 +32,23 @@ def start(swarmmq_cluster: Cluster) -> Iterator[Start]:
         words = [sys.executable, "-P", "-u", "-c", textwrap.dedent(program)]
         pipe = subprocess.PIPE
         started.append(subprocess.Popen(words, stdout=pipe, stderr=pipe, text=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
+@pytest.fixture
+def start_worker(swarmmq_cluster: Cluster, tmp_path: pathlib.Path) -> Iterator[StartWorker]:
+    """The same for `swarmmq-worker WORDS`, in the directory of the test."""
+    started: list[subprocess.Popen[str]] = []
+
+    def start(*words: str) -> subprocess.Popen[str]:
+        command = [f"{sysconfig.get_path('scripts')}/swarmmq-worker", *words]
+        pipe = subprocess.PIPE
+        started.append(subprocess.Popen(command, cwd=tmp_path, stdout=pipe, stderr=pipe, text=True))
         return started[-1]
 
     yield start
