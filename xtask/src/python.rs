@@ -15,7 +15,7 @@ const USAGE: &str = "\
 usage: cargo x python [--short | --measure | WORD]
        cargo x python --rabbitmq [--programs N] [--seed S] [OPTIONS]
 
-  --short     the lints, one message and some tests of Celery, without optimization
+  --short     the lints, one message, the shop and some tests of Celery, without optimization
   --measure   measure the CPU time of a message instead, on a machine that does nothing else
   WORD        run only the tests whose names contain it, and no lints
   --rabbitmq  run seeded Kombu and Celery programs on RabbitMQ and on SwarmMQ, and compare the
@@ -30,9 +30,11 @@ const RABBITMQ: &str = "rabbitmq-server=4.2";
 /// Scripts outside the package that have its lints.
 const CRON_SCRIPT: &str = "../../xtask/src/cron/judge.py";
 const TRANSFER_SCRIPT: &str = "../../bench/transfer.py";
+const JOBS_SCRIPT: &str = "../../bench/jobs.py";
 const BUCKET: &str = "../cli/tests/real_nodes/bucket.py";
-const SHORT_TESTS: &str =
-    "tests/test_kombu.py tests/test_celery.py::test_the_program_of_the_guide_runs";
+const SHOP: &str = "../../examples/shop";
+const SHORT_TESTS: &str = "tests/test_kombu.py tests/test_shop.py \
+                           tests/test_celery.py::test_the_program_of_the_guide_runs";
 
 /// The target for an empty environment: from the built wheels to the first message.
 const FIRST_MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -132,11 +134,11 @@ fn lint(tools: &Path) -> Result<(), String> {
     }
     let python = |words: &str| execute(python_of(tools).args(words.split(' ')));
     for verb in ["format --check", "check"] {
-        let files = [".", CRON_SCRIPT, TRANSFER_SCRIPT, BUCKET].join(" ");
+        let files = [".", CRON_SCRIPT, TRANSFER_SCRIPT, BUCKET, SHOP].join(" ");
         python(&format!("-m ruff {verb} --config pyproject.toml {files}"))?;
     }
     python("-m mypy .")?;
-    python(&format!("-m mypy {CRON_SCRIPT} {TRANSFER_SCRIPT}"))?;
+    python(&format!("-m mypy {CRON_SCRIPT} {TRANSFER_SCRIPT} {SHOP}"))?;
     python("judge/accepted.py")?;
     // Elsewhere, so that it imports the installed package.
     let stubtest = ["-m", "mypy.stubtest", "swarmmq._native"];

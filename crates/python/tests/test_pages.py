@@ -17,7 +17,7 @@ from swarmmq import options, testing
 
 PACKAGE = pathlib.Path(__file__).parents[1]
 ROOT = PACKAGE.parents[1]
-PAGES = ["README.md", "crates/python/README.md", "docs/guides/python.md"]
+PAGES = ["README.md", "crates/python/README.md", "docs/guides/python.md", "docs/guides/jobs.md"]
 PROGRAMS = {
     f"{page}:{number}": program
     for page in PAGES
@@ -55,6 +55,19 @@ producer = swarmmq.connect().producer()
 producer.send("a", "x", dealy=1)  # type: ignore[call-arg]
 producer.send("a", "x", priority="urgent")  # type: ignore[arg-type]
 producer.enqueue("a", "x").result().body  # type: ignore[attr-defined]
+
+jobs = swarmmq.Jobs()
+@jobs.job("a")
+def first(job: swarmmq.Job, number: int) -> str:
+    job.then(second, 1)  # type: ignore[arg-type]
+    return job.step("length", len, "x")  # type: ignore[return-value]
+@jobs.job("b")
+async def second(job: swarmmq.AsyncJob, text: str) -> int:
+    return len((await first.send_async(1)).id)
+first.send("1")  # type: ignore[arg-type]
+first.options(delay=1).bind(numbr=1)  # type: ignore[call-arg]
+first.send(1).result().bit_length()  # type: ignore[attr-defined]
+second.send("x").result().upper()  # type: ignore[attr-defined]
 """)
     subprocess.run([sys.executable, "-m", "mypy", "--strict", "."], cwd=tmp_path, check=True)
 
@@ -62,8 +75,11 @@ producer.enqueue("a", "x").result().body  # type: ignore[attr-defined]
 def test_the_reference_names_every_class_method_and_option() -> None:
     page = (ROOT / "docs/reference/python.md").read_text()
     quoted = set(re.findall(r"\w+", " ".join(re.findall(r"`([^`]*)`", page))))
-    names = set(swarmmq.__all__)
+    names = set(swarmmq.__all__) | set(testing.__all__)
+    owners: list[type]
     owners = [swarmmq.Client, swarmmq.Producer, swarmmq.Consumer, swarmmq.Received, swarmmq.Leased]
+    owners += [swarmmq.JobHandle, swarmmq.Batch, swarmmq.Jobs, swarmmq.JobFunction, swarmmq.Job]
+    owners += [swarmmq.SentJob, testing.LocalJob]
     for owner in [*owners, swarmmq.Puller, swarmmq.Pending, swarmmq.Receipt, testing.Cluster]:
         names |= {name for name in dir(owner) if not name.startswith("_")}
     for value in vars(options).values():
@@ -72,8 +88,9 @@ def test_the_reference_names_every_class_method_and_option() -> None:
 
 
 def test_the_blocking_api_is_generated_from_the_present_asyncio_api() -> None:
-    generated = runpy.run_path(os.fspath(PACKAGE / "generate.py"))["blocking"]()
-    assert generated == (PACKAGE / "swarmmq/blocking.py").read_text(), "run generate.py"
+    script = runpy.run_path(os.fspath(PACKAGE / "generate.py"))
+    for source in script["SOURCES"]:
+        assert script["blocking"](source) == script["target"](source).read_text(), "run generate.py"
 
 
 def test_the_package_has_the_version_of_the_product() -> None:
