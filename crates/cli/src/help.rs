@@ -6,7 +6,10 @@ use clap::{Command, builder::StyledStr};
 
 /// Headings with their commands. Users of a queue need only the first two.
 pub(crate) const SECTIONS: [(&str, &[&str]); 4] = [
-    ("Messages", &["send", "recv", "request", "reply", "schedule", "message", "ui", "sqs"]),
+    (
+        "Messages",
+        &["send", "recv", "request", "reply", "schedule", "message", "job", "batch", "ui", "sqs"],
+    ),
     ("Queues", &["address", "group", "dlq", "export", "apply", "dump", "load"]),
     (
         "Cluster",

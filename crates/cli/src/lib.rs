@@ -7,9 +7,9 @@ mod commands;
 mod help;
 mod support;
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 use swarmmq_definitions::Step;
 
 use crate::{
@@ -72,9 +72,11 @@ enum Command {
     ///
     /// `swarmmq recv ADDRESS --exec COMMAND --reply` does the same, and has more options.
     Reply(recv::reply::ReplyArgs),
-    /// Send a message at every tick of a cron expression, in the foreground
+    /// Send a message at every tick of a cron expression
     ///
-    /// Any number of processes can run the same schedule: each tick is stored once.
+    /// The subcommands manage schedules that the cluster keeps. With ADDRESS and BODY instead, this
+    /// process sends the ticks, in the foreground. Any number of processes can run the same
+    /// schedule: each tick is stored once.
     Schedule(commands::schedule::ScheduleArgs),
     /// Open the dashboard with your keys: read, retry and cancel messages
     Ui(commands::ui::UiArgs),
@@ -89,11 +91,17 @@ enum Command {
     /// Show, cancel, run or redrive one message
     #[command(subcommand)]
     Message(commands::message::MessageCommand),
+    /// Show the record of a job, or wait for its result
+    #[command(subcommand)]
+    Job(commands::job::JobCommand),
+    /// Show the counts of a batch of jobs, or wait for its end
+    #[command(subcommand)]
+    Batch(commands::batch::BatchCommand),
     /// List, redrive and purge dead letters
     #[command(name = "dlq", subcommand)]
     DeadLetters(dlq::DeadLetterCommand),
-    /// Print addresses, groups, principals and changed settings as a file for `apply`
-    Export,
+    /// Print addresses, groups, schedules, principals and changed settings as a file for `apply`
+    Export(apply::ExportArgs),
     /// Give the cluster what a file defines, after showing the plan; what it omits stays
     Apply(apply::ApplyArgs),
     /// Write messages and dead letters as JSON Lines, decrypted; nothing is consumed
@@ -202,9 +210,22 @@ fn with_synonyms(command: clap::Command) -> clap::Command {
     })
 }
 
+/// Parses a command line, whose first word is the program.
+fn matches_of(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let has_cron = words.iter().any(|word| word.as_encoded_bytes().starts_with(b"--cron"));
+    if has_cron
+        && let Ok(matches) = Cli::command()
+            .mut_subcommand("schedule", |_| commands::schedule::without_subcommands())
+            .try_get_matches_from(words)
+    {
+        return Ok(matches);
+    }
+    help::with_sections(with_synonyms(Cli::command())).try_get_matches_from(words)
+}
+
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let parsed = help::with_sections(with_synonyms(Cli::command())).try_get_matches();
+    let parsed = matches_of(&Vec::from_iter(std::env::args_os()));
     let (cli, matches) = match parsed.and_then(|it| Ok((Cli::from_arg_matches(&it)?, it))) {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error),
@@ -226,6 +247,12 @@ async fn run_step(step: &Step, context: &StepContext) -> Outcomes<()> {
         Step::Address(address, action) => address::run_step(address, action, context).await,
         Step::Group(address, group, action) => {
             group::run_step(address, group, action, context).await
+        }
+        Step::KeepRecords(address, time) => {
+            apply::jobs::keep_records(address, *time, context).await
+        }
+        Step::Schedule(address, name, action) => {
+            apply::jobs::change_schedule((address, name), action, context).await
         }
         Step::Access(name, action) => access::run_step(name, action, context).await,
     }
@@ -255,7 +282,7 @@ fn run(cli: &Cli) -> Outcomes<u8> {
         Command::Schedule(args) => wait(commands::schedule::run(args, target, json)),
         Command::Ui(args) => wait(commands::ui::run(args, target, json)),
         Command::Sqs(args) => wait(commands::sqs::run(args, target, json)),
-        Command::Export => wait(apply::export(target, json)),
+        Command::Export(args) => wait(apply::export(args, target, json)),
         Command::Apply(args) => wait(apply::run(args, target, json, run_step)),
         Command::Dump(args) => wait(commands::dump::run(args, target, json)),
         Command::Load(args) => wait(commands::load::run(args, target, json)),
@@ -266,6 +293,8 @@ fn run(cli: &Cli) -> Outcomes<u8> {
             wait(dlq::redrive(args, target, json)).map(|()| 0)
         }
         Command::Message(command) => wait(commands::message::run(command, target, json)),
+        Command::Job(command) => wait(commands::job::run(command, target, json)),
+        Command::Batch(command) => wait(commands::batch::run(command, target, json)),
         Command::Group(command) => wait(group::run(command, target, json)),
         Command::DeadLetters(command) => wait(dlq::run(command, target, json)),
         Command::Status(args) => wait(status::run(args, target, json)),
@@ -358,6 +387,25 @@ mod tests {
         ] {
             let cli = Cli::try_parse_from(line.split(' ')).unwrap();
             assert!(cli.json && matches!(cli.command, Command::Recv(_)), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_address_or_a_body_may_be_called_like_a_subcommand_of_schedule() {
+        for (line, subcommand) in [
+            ("schedule run x --cron @daily", None),
+            ("schedule add x --cron=@daily", None),
+            ("schedule help list --cron @daily", None),
+            ("schedule --cron @daily reports ls", None),
+            ("schedule run x", Some("run")),
+            ("schedule --json list", Some("ls")),
+            ("schedule add run ls rm --cron @daily", Some("add")),
+        ] {
+            let words = ["swarmmq"].into_iter().chain(line.split(' ')).map(OsString::from);
+            let matches = matches_of(&Vec::from_iter(words)).unwrap();
+            Cli::from_arg_matches(&matches).unwrap();
+            let schedule = matches.subcommand_matches("schedule").unwrap();
+            assert_eq!(schedule.subcommand_name(), subcommand, "{line}");
         }
     }
 

@@ -58,6 +58,10 @@ fn message(error: &Error) -> String {
     match error {
         Error::Failed { code, message } if message.is_empty() => meaning(*code)
             .map_or_else(|| error.to_string(), |meaning| format!("refused: {meaning}")),
+        // These are findings, and no refusals.
+        Error::Failed { code: Code::NoSuchJob | Code::JobFailed | Code::RecordGone, message } => {
+            message.clone()
+        }
         _ => match error.to_string().split_once(NEXT) {
             Some((message, _)) => message.to_owned(),
             None => error.to_string(),
@@ -92,6 +96,11 @@ fn meaning(code: Code) -> Option<&'static str> {
         Code::NodeAnswers => "a node that is listed as lost still answers (node_answers)",
         Code::NodeSilent => "a node that is not listed as lost does not answer (node_silent)",
         Code::NoSuchNode => "the cluster has no such node (no_such_node)",
+        Code::NoSuchJob => "the cluster knows no such job, batch or schedule (no_such_job)",
+        Code::JobFailed => "the job is dead, cancelled or expired (job_failed)",
+        Code::RecordGone => {
+            "the job has ended, and its record has expired or was never kept (record_gone)"
+        }
         _ => return None,
     })
 }
@@ -185,6 +194,15 @@ fn next_step(code: Code) -> &'static str {
         }
         Code::NoSuchAddress => {
             "`swarmmq address ls` lists the addresses; `swarmmq address create ADDRESS` creates one"
+        }
+        Code::NoSuchJob => {
+            "check its id or name, and your rules; what has ended is forgotten after some time (docs/reference/jobs.md)"
+        }
+        Code::JobFailed => {
+            "`swarmmq job show` lists the failed attempts of a job, and `swarmmq message redrive` runs a dead one again"
+        }
+        Code::RecordGone => {
+            "if you have named a group, check that; to keep records longer, use `swarmmq send --keep TIME` or `swarmmq address set ADDRESS --keep-records TIME`"
         }
         Code::NoSuchGroup => "`swarmmq group ls ADDRESS` lists the groups",
         Code::AddressRemoved | Code::GroupRemoved => {

@@ -12,7 +12,7 @@ use swarmmq_admin::{
     request::AdminRequest,
     response::AdminResponse,
 };
-use swarmmq_client::{Error, SwarmMq};
+use swarmmq_client::{AddressJobs, Error, SwarmMq};
 use swarmmq_definitions::{
     AddressAction,
     address_settings::{attempts_text, expired_text, names, options},
@@ -20,11 +20,13 @@ use swarmmq_definitions::{
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ShardId},
+    job::keep_seconds,
     order::Order,
 };
 
 use crate::support::{
     address_change::{Change, parse_reset},
+    address_jobs,
     address_settings::SettingArgs,
     addresses::{
         Removal, SoFar, address, conclude_without, dead_letter_count, info, messages,
@@ -148,14 +150,30 @@ async fn check_settings(client: &SwarmMq, address: &Address, wanted: &Settings) 
     if options(wanted).iter().all(|one| has.contains(one)) {
         return Ok(());
     }
-    Err(Failure::new(
+    Err(has_other_settings(address))
+}
+
+/// Fails if the address cannot keep records, or exists with another `time` for them.
+async fn check_keep_records(client: &SwarmMq, address: &Address, time: Duration) -> Outcomes<()> {
+    if keep_seconds(address_jobs::kept_for(client, address).await?) == keep_seconds(time) {
+        return Ok(());
+    }
+    match SoFar::of(client, address).await {
+        Ok(_) => Err(has_other_settings(address)),
+        Err(failure) if failure.code == Code::NoSuchAddress.text() => Ok(()),
+        Err(failure) => Err(failure),
+    }
+}
+
+fn has_other_settings(address: &Address) -> Failure {
+    Failure::new(
         1,
         "exists",
         format!("{address} exists with other settings; nothing was changed"),
         format!(
             "`swarmmq address info {address}` shows them, `swarmmq address set {address}` changes them"
         ),
-    ))
+    )
 }
 
 #[derive(Serialize)]
@@ -167,6 +185,8 @@ struct Info<'a> {
     lease_seconds: Option<f64>,
     backlog_bytes: Option<u64>,
     dedup_window_seconds: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_records_seconds: Option<u32>,
     shards: Vec<Shard>,
     groups: Vec<Group<'a>>,
     #[serde(skip_serializing_if = "<[u32]>::is_empty")]
@@ -228,6 +248,7 @@ impl<'a> From<&'a AddressInfo> for Info<'a> {
             lease_seconds: info.settings.lease.map(|lease| lease.as_secs_f64()),
             backlog_bytes: info.settings.backlog_bytes_max,
             dedup_window_seconds: info.settings.dedup_window.map(|window| window.as_secs_f64()),
+            keep_records_seconds: None,
             shards: info.shards.iter().map(shard).collect(),
             groups: info.groups.iter().map(Group::from).collect(),
             silent_shards: &[],
@@ -270,7 +291,26 @@ fn timing_settings(settings: &Settings) -> Vec<String> {
     given.into_iter().flatten().collect()
 }
 
-fn show(info: &AddressInfo) {
+/// Runs `address info`.
+async fn describe(client: &SwarmMq, address: &Address, as_json: bool) -> Outcomes<u8> {
+    let so_far = SoFar::of(client, address).await?;
+    let keep_s = Some(address_jobs::stored(client, &so_far).await?.keep_s).filter(|it| *it > 0);
+    let SoFar { info, silent } = so_far;
+    if as_json {
+        print(&Info { silent_shards: &silent, keep_records_seconds: keep_s, ..Info::from(&info) })
+    } else {
+        show(&info, keep_s.map(|seconds| Duration::from_secs(seconds.into())))
+    }
+    let code = conclude_without(&silent);
+    note_wildcard(address);
+    Ok(code)
+}
+
+fn keep_records_text(time: Duration) -> String {
+    format!("keep-records {}", parse::time_span(time))
+}
+
+fn show(info: &AddressInfo, keep_records: Option<Duration>) {
     print_line(format!("{}: order {}", info.address, info.order.text()));
     let settings = &info.settings;
     let seconds = |duration: Option<Duration>| {
@@ -286,7 +326,9 @@ fn show(info: &AddressInfo) {
         number(settings.backlog_bytes_max),
         seconds(settings.dedup_window)
     ));
-    if let more @ [_, ..] = &timing_settings(settings)[..] {
+    let mut more = timing_settings(settings);
+    more.extend(keep_records.map(keep_records_text));
+    if !more.is_empty() {
         print_line(format!("          {}", more.join(", ")));
     }
     if info.delayed > 0 {
@@ -440,8 +482,12 @@ async fn create(
     order: Order,
     settings: &Settings,
     inherited: SettingNames,
+    keep_records: Option<Duration>,
     as_json: bool,
 ) -> Outcomes<()> {
+    if let Some(time) = keep_records {
+        check_keep_records(client, address, time).await?;
+    }
     let request =
         AdminRequest::AddressCreate { address: address.clone(), order, settings: settings.clone() };
     client.admin(request).await?;
@@ -452,6 +498,9 @@ async fn create(
         inherited: SettingNames::default(),
     };
     own_settings::record(client, change).await?;
+    if let Some(time) = keep_records {
+        address_jobs::keep_last(client, address, time).await?;
+    }
     if address.dead_letter().is_none() {
         note("warning: this name is too long for `.dlq`: failed messages are retried without end");
     }
@@ -459,10 +508,9 @@ async fn create(
     if as_json {
         print(&json!({"address": address.as_str(), "order": order}));
     } else {
-        print_line(format!(
-            "address {address} is ready: order {order}{}",
-            format_settings(settings)
-        ));
+        let kept = keep_records.map(|time| format!(", {}", keep_records_text(time)));
+        let (settings, kept) = (format_settings(settings), kept.unwrap_or_default());
+        print_line(format!("address {address} is ready: order {order}{settings}{kept}"));
     }
     Ok(())
 }
@@ -506,6 +554,7 @@ fn check_set(command: &AddressCommand) -> Outcomes<()> {
     }
     if let AddressCommand::Set { settings, reset, .. } = command
         && settings.settings() == Settings::default()
+        && settings.keep_records.is_none()
         && reset.is_empty()
     {
         return Err(Failure::usage(
@@ -532,19 +581,13 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
     let mut code = 0;
     match (command, name) {
         (AddressCommand::Create { order, shards, settings, inherit, .. }, Some(address)) => {
+            let keep_records = settings.keep_records;
             let settings = Settings { shards: *shards, ..settings.settings() };
             let inherited = inherit.among(names(&settings))?;
-            create(&client, &address, *order, &settings, inherited, as_json).await?;
+            create(&client, &address, *order, &settings, inherited, keep_records, as_json).await?;
         }
         (AddressCommand::Info { .. }, Some(address)) => {
-            let SoFar { info, silent } = SoFar::of(&client, &address).await?;
-            if as_json {
-                print(&Info { silent_shards: &silent, ..Info::from(&info) })
-            } else {
-                show(&info)
-            }
-            code = conclude_without(&silent);
-            note_wildcard(&address);
+            code = describe(&client, &address, as_json).await?;
         }
         (AddressCommand::Move { to, dry_run, .. }, Some(address)) => {
             move_to(&client, &address, to.map(ShardId), *dry_run, as_json).await?;
@@ -558,6 +601,7 @@ pub(crate) async fn run(command: &AddressCommand, target: &Target, as_json: bool
                 inherited: inherit.among(names(&given))?,
                 reset: parse_reset(reset, &given)?,
                 given,
+                keep_records: settings.keep_records,
                 future_only: *future_only,
                 discard: *discard,
             };
@@ -597,13 +641,14 @@ pub(crate) async fn run_step(
         given: given.clone(),
         inherited: SettingNames::default(),
         reset: SettingNames::default(),
+        keep_records: None,
         future_only: false,
         discard: *discard,
     };
     match action {
         AddressAction::Create { order, settings, inherited } => {
             let order = order.unwrap_or(Order::Total);
-            create(client, address, order, settings, *inherited, *as_json).await
+            create(client, address, order, settings, *inherited, None, *as_json).await
         }
         AddressAction::Set { settings, inherited } => {
             let change = Change { inherited: *inherited, ..change(settings) };
@@ -631,7 +676,8 @@ async fn remove_address(
         return Err(Failure::usage(format!("{address} is a wildcard"), hint));
     }
     let dead = dead_letter_count(client, address).await?;
-    let target = removed_with(address, dead);
+    let jobs = address_jobs::stored(client, &SoFar::of(client, address).await?).await?;
+    let target = removed_with(address, dead, &jobs);
     let request = |dry_run| AdminRequest::AddressRemove { address: address.clone(), dry_run };
     let line = json!({"address": address.as_str(), "dead_letters": dead});
     let removal = Removal { target, line, dead_letters: dead };
@@ -679,11 +725,19 @@ async fn purge_lost(
 }
 
 /// What `address rm` deletes. `{}` stands for the number of messages.
-fn removed_with(address: &Address, dead_letters: u64) -> String {
+fn removed_with(address: &Address, dead_letters: u64, jobs: &AddressJobs) -> String {
     if address.is_dead_letter() {
         format!("{address} with {{}}, all of them dead letters, and its groups")
     } else {
-        format!("{address} with {{}}, its groups and {}", counted(dead_letters, "dead letter"))
+        let more = [
+            (jobs.schedules > 0).then(|| counted(jobs.schedules, "schedule")),
+            (jobs.records > 0).then(|| "the records of its jobs".to_owned()),
+        ];
+        let more = String::from_iter(more.into_iter().flatten().map(|it| format!(", and {it}")));
+        format!(
+            "{address} with {{}}, its groups and {}{more}",
+            counted(dead_letters, "dead letter")
+        )
     }
 }
 

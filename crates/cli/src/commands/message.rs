@@ -1,11 +1,11 @@
 //! `message`: shows, cancels, runs and redrives one message, by its id or its name.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 use swarmmq_admin::{dead_letter::DeadLetterRequest, json::Json};
 use swarmmq_client::{
-    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, RunOutcome, Selector,
+    AdminRequest, AdminResponse, Cancellation, Code, MessageId, MessageState, RunOutcome,
     StoredMessage, SwarmMq,
 };
 
@@ -16,6 +16,7 @@ use crate::support::{
     output::{Failure, Outcomes, counted, print, print_line, table},
     parse::rfc3339,
     reasons::unexpected,
+    selector::Which,
 };
 
 /// Subcommands of `message`.
@@ -26,7 +27,7 @@ pub(crate) enum MessageCommand {
         #[command(flatten)]
         which: Which,
     },
-    /// Delete a message and its dead letters, unless a consumer holds it; that frees its name,
+    /// Delete a message and its dead letters, and stop its job if that runs; that frees its name,
     /// unless it was sent with --dedup-for
     Cancel {
         #[command(flatten)]
@@ -52,28 +53,8 @@ pub(crate) enum MessageCommand {
     },
 }
 
-/// One message.
-#[derive(Args, Clone)]
-pub(crate) struct Which {
-    /// Id of the message, as `send` prints it
-    #[arg(value_parser = id, required_unless_present_any = ["address", "dedup_key"], conflicts_with_all = ["address", "dedup_key"])]
-    id: Option<MessageId>,
-    /// Instead of an id: the address that it was sent to
-    #[arg(long, requires = "dedup_key")]
-    address: Option<String>,
-    /// Instead of an id: its name in that address
-    #[arg(long, value_name = "NAME", requires = "address")]
-    dedup_key: Option<String>,
-}
-
-impl Which {
-    fn selector(&self) -> Selector {
-        let name = self.address.as_ref().zip(self.dedup_key.as_ref());
-        self.id.map(Selector::Id).or(name.map(Selector::from)).expect("the parser requires one")
-    }
-
-    fn not_stored(&self) -> Failure {
-        let (what, next) = match self.id {
+fn not_stored(which: &Which) -> Failure {
+    let (what, next) = match which.id {
             Some(id) => (
                 "no message with this id is stored: it was settled, expired, replaced, deleted or never stored, or your rules do not cover it",
                 format!("`swarmmq trace {id}` shows what is recorded of it"),
@@ -83,18 +64,7 @@ impl Which {
                 "check --address and --dedup-key; a name stays taken for the --dedup-window after its message".to_owned(),
             ),
         };
-        Failure::new(1, Code::MessageGone.text(), what, next)
-    }
-}
-
-impl std::fmt::Debug for Which {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.selector().fmt(f)
-    }
-}
-
-fn id(text: &str) -> Result<MessageId, &'static str> {
-    MessageId::parse(text).ok_or("an id has 32 hexadecimal digits and three numbers, with dashes")
+    Failure::new(1, Code::MessageGone.text(), what, next)
 }
 
 #[derive(Serialize)]
@@ -110,7 +80,7 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
     | MessageCommand::Cancel { which, .. }
     | MessageCommand::Run { which }
     | MessageCommand::Redrive { which, .. }) = command;
-    let message = client.find_message(which.selector()).await?.ok_or_else(|| which.not_stored())?;
+    let message = client.find_message(which.selector()).await?.ok_or_else(|| not_stored(which))?;
     let id = message.id;
     match command {
         MessageCommand::Show { .. } if as_json => {
@@ -118,7 +88,9 @@ pub(crate) async fn run(command: &MessageCommand, target: &Target, as_json: bool
         }
         MessageCommand::Show { .. } => show(&message),
         MessageCommand::Cancel { consent, .. } => {
-            consent.confirm(format!("delete 1 message of {}", message.address)).await?;
+            let address = &message.address;
+            let action = format!("delete 1 message of {address}, and stop its job if that runs");
+            consent.confirm(action).await?;
             cancel(&client, (which, id), as_json).await?;
         }
         MessageCommand::Run { .. } => run_now(&client, (which, id), as_json).await?,
@@ -159,7 +131,7 @@ fn show(message: &StoredMessage) {
 }
 
 async fn cancel(client: &SwarmMq, (which, id): (&Which, MessageId), as_json: bool) -> Outcomes<()> {
-    match client.cancel_message(which.selector()).await? {
+    match client.cancel_job(which.selector()).await? {
         Cancellation::Cancelled { groups_reached } if as_json => {
             print(
                 &json!({"id": id.to_string(), "cancelled": true, "groups_reached": groups_reached}),
@@ -173,9 +145,12 @@ async fn cancel(client: &SwarmMq, (which, id): (&Which, MessageId), as_json: boo
             print_line(format!(
                 "cancelled, but {groups} may have received it; that includes those that skipped it, let it expire or had a dead letter"
             ));
+            print_line(
+                "a worker that runs it is told to stop; its result and follow-ups are dropped",
+            );
         }
         Cancellation::TooLate => {
-            let what = "too late: a consumer holds the message, or all groups have settled it; nothing was changed";
+            let what = "too late: all groups have settled the message, or a consumer holds it in a cluster before data format 4; nothing was changed";
             return Err(Failure::new(
                 1,
                 Code::TooLate.text(),
@@ -183,7 +158,7 @@ async fn cancel(client: &SwarmMq, (which, id): (&Which, MessageId), as_json: boo
                 format!("`swarmmq message show {id}` shows its state in each group"),
             ));
         }
-        _ => return Err(which.not_stored()),
+        _ => return Err(not_stored(which)),
     }
     Ok(())
 }
@@ -201,7 +176,7 @@ async fn run_now(
             let next = format!("`swarmmq message show {id}` shows its state in each group");
             return Err(Failure::new(1, Code::TooLate.text(), what, next));
         }
-        _ => return Err(which.not_stored()),
+        _ => return Err(not_stored(which)),
     }
     Ok(())
 }

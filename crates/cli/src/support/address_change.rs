@@ -1,6 +1,6 @@
 //! `address set`: changes the settings of one address, or of all below a wildcard.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::TryStreamExt;
 use serde_json::json;
@@ -18,6 +18,7 @@ use swarmmq_definitions::{
 use swarmmq_protocol::id::Address;
 
 use super::{
+    address_jobs,
     addresses::{SoFar, info, messages},
     consent::Discard,
     output::{Failure, Outcomes, counted, print, print_line},
@@ -43,6 +44,8 @@ pub(crate) struct Change {
     pub(crate) inherited: SettingNames,
     /// The settings that return to their defaults.
     pub(crate) reset: SettingNames,
+    /// The shards of the address have this, and not its settings.
+    pub(crate) keep_records: Option<Duration>,
     pub(crate) future_only: bool,
     pub(crate) discard: Discard,
 }
@@ -65,6 +68,9 @@ impl Change {
         address: &Address,
         as_json: bool,
     ) -> Outcomes<()> {
+        if self.keep_records.is_some() {
+            address_jobs::kept_for(client, address).await?;
+        }
         let (count, below) = if address.is_wildcard() {
             let count = self.set_below(client, address).await?;
             (count, format!(" for new addresses, and in {count} of those that exist"))
@@ -89,6 +95,18 @@ impl Change {
                 "name one, like 'shop.>'",
             ));
         }
+        let has_settings = self.given != Settings::default() || !self.reset.is_empty();
+        match self.keep_records {
+            None => self.set_settings(client, address).await,
+            Some(time) if has_settings => {
+                self.set_settings(client, address).await?;
+                address_jobs::keep_last(client, address, time).await
+            }
+            Some(time) => Ok(client.keep_records(address.as_str(), time).await?),
+        }
+    }
+
+    async fn set_settings(&self, client: &SwarmMq, address: &Address) -> Outcomes<()> {
         let mut all = values(&self.given);
         if !self.reset.is_empty() {
             let defaults = values(&SoFar::of(client, address).await?.info.defaults);

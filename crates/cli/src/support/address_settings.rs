@@ -50,6 +50,10 @@ pub(crate) struct SettingArgs {
     /// Largest message, body and headers together; at first 1MiB, at most 16MiB
     #[arg(long, value_parser = parse::bytes)]
     message_bytes: Option<u64>,
+    /// Give every new job a record, with its result, for this time after its end; 0: only those
+    /// that are sent with --keep. Not for a wildcard
+    #[arg(long, value_parser = parse::record_time)]
+    pub(crate) keep_records: Option<Duration>,
 }
 
 impl SettingArgs {

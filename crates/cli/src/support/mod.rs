@@ -2,6 +2,7 @@
 
 pub(crate) mod acks;
 pub(crate) mod address_change;
+pub(crate) mod address_jobs;
 pub(crate) mod address_settings;
 pub(crate) mod addresses;
 pub(crate) mod backup_key;
@@ -26,9 +27,12 @@ pub(crate) mod principals;
 pub(crate) mod probe;
 pub(crate) mod routes;
 pub(crate) mod sandbox;
+pub(crate) mod selector;
 pub(crate) mod settings;
 pub(crate) mod signals;
 pub(crate) mod system;
+pub(crate) mod user_bytes;
+pub(crate) mod waiting;
 pub(crate) mod watch;
 pub(crate) mod writer;
 

@@ -6,6 +6,7 @@ use std::{ops::Range, time::Duration};
 use swarmmq_protocol::{
     frame::StartAt,
     id::Zone,
+    limits::RECORD_KEPT_MAX,
     position,
     time::{WallTime, parse_duration, parse_rfc3339},
 };
@@ -31,6 +32,24 @@ pub(crate) fn long_retention(text: &str) -> Result<Duration, String> {
         ));
     }
     Ok(time)
+}
+
+/// Parses the time for which a record is kept.
+pub(crate) fn record_time(text: &str) -> Result<Duration, String> {
+    let time = retention(text)?;
+    if time > RECORD_KEPT_MAX {
+        return Err(format!("a record is kept for at most {}", time_span(RECORD_KEPT_MAX)));
+    }
+    Ok(time)
+}
+
+/// Parses a timeout.
+pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
+    let timeout = duration(text)?;
+    if timeout.is_zero() {
+        return Err("0 leaves no time for anything; for no limit, omit this option".to_owned());
+    }
+    Ok(timeout)
 }
 
 /// Formats a duration, such as `7 d`, `90 min` or `1.5 s`, in the largest unit that gives a whole

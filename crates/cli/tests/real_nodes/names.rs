@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{Dev, exits, fails, fails_as_json},
+    cluster::{Dev, exits, fails, fails_as_json, until},
+    job_commands::{start_worker, text, work},
+    nodes::PATIENCE,
     scheduling::{receive, run},
 };
 
@@ -46,6 +48,32 @@ fn a_name_is_moved_and_cancelled_by_its_sender_or_an_administrator_also_after_a_
     refused(&dev, &send("five --replace"), "too_late");
     assert_eq!(run(&dev, "address info a")["delayed"], 0);
     exits(&dev.run(&["send", "a", "x", "--replace"]), 2);
+}
+
+#[test]
+fn a_unique_job_has_one_successor_while_it_runs_and_its_dead_letter_frees_the_name() {
+    let dev = Dev::up();
+    run(&dev, "address create a --order none --attempts 1");
+    let is_stored = |rest: &str| {
+        run(&dev, &format!("send a --dedup-key k --unique {rest}"))["duplicate"] == false
+    };
+    assert_eq!(["one", "two"].map(is_stored), [true, false]);
+    let command = "echo $(cat) >>began; until [ -e end ]; do sleep 0.05; done";
+    let worker = start_worker(&dev, "a -n 2 --parallel 2 --timeout 60", command);
+    until("the job begins", PATIENCE, || dev.path("began").exists());
+    assert_eq!(["three", "four", "five --replace"].map(is_stored), [true, false, true]);
+    assert_eq!(run(&dev, "job show --address a --dedup-key k")["state"], "delayed");
+    std::fs::write(dev.path("end"), "").unwrap();
+    assert_eq!(worker.code(), Some(0));
+    assert_eq!(std::fs::read_to_string(dev.path("began")).unwrap(), "one\nfive\n");
+
+    assert!(is_stored("six"));
+    exits(&work(&dev, "a -n 1", "false"), 1);
+    until("it is a dead letter", PATIENCE, || {
+        run(&dev, "job show --address a --dedup-key k")["state"] == "dead"
+    });
+    assert!(is_stored("seven"));
+    assert_eq!(text(&work(&dev, "a -n 1", "cat")), "seven");
 }
 
 #[test]
@@ -134,7 +162,7 @@ fn a_group_can_get_an_expiry_and_lose_it_again() {
                 .map(|it| it["name"].clone()),
         )
     };
-    crate::cluster::until("it expires", std::time::Duration::from_secs(60), || names().len() < 2);
+    until("it expires", std::time::Duration::from_secs(60), || names().len() < 2);
     assert_eq!(names(), ["lifted"]);
 }
 

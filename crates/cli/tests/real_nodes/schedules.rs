@@ -1,4 +1,4 @@
-//! Schedules in several processes: no tick twice or early, and none missed.
+//! Schedules in the cluster and in several processes: no tick twice or early, and none missed.
 
 use std::{
     io::{BufRead, BufReader, Lines},
@@ -7,13 +7,15 @@ use std::{
 };
 
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use swarmmq_protocol::{split_mix::mix, time::parse_rfc3339};
 
 use crate::{
     clocks::shifted_clock,
-    cluster::{Dev, Running, fails_as_json, figures, lines, ok, signal, until},
-    scheduling::run,
+    cluster::{Dev, Running, fails, fails_as_json, figures, lines, ok, signal, until},
+    job_commands::{text, words},
+    nodes::PATIENCE,
+    scheduling::{receive, run},
 };
 use swarmmq_protocol::time::{WallTime, rfc3339};
 
@@ -23,8 +25,8 @@ const DAY_S: i64 = 86_400;
 struct Process(Running, Lines<BufReader<ChildStdout>>);
 
 impl Process {
-    fn start(dev: &Dev, words: &[&str], has_wrong_clock: bool) -> Self {
-        let mut command = dev.command(&[&["schedule", "ticks", "--json"], words].concat());
+    fn start(dev: &Dev, rest: &[&str], has_wrong_clock: bool) -> Self {
+        let mut command = dev.command(&[&["schedule", "ticks", "--json"], rest].concat());
         command.envs(has_wrong_clock.then(|| ("LD_PRELOAD", dev.path("clock.so"))));
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let printed = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -121,16 +123,94 @@ fn a_stalled_process_sends_its_ticks_late_and_nothing_frees_their_names() {
 }
 
 #[test]
+fn a_process_that_starts_makes_up_for_the_gap_since_the_last_one() {
+    let dev = Dev::up();
+    // The body is called like a subcommand.
+    let start = || Process::start(&dev, &["run", "--name", "n", "--cron", "* * * * * *"], false);
+    let first = start().tick();
+    until("ticks fall into the gap", PATIENCE, || now_s() > first + 3);
+    let (restarted, mut process) = (now_s(), start());
+    process.pass(restarted);
+    let listed = &run(&dev, "schedule ls")["schedules"][0];
+    assert_eq!([&listed["name"], &listed["state"]], ["n", "held"]);
+    fails(&dev.run(&words("schedule run n")), 1, &["a process holds"]);
+    drop(process);
+    let ticks = stored(&dev);
+    assert!(ticks.contains(&restarted), "{ticks:?}");
+    assert_eq!(ticks, Vec::from_iter(first..first + ticks.len() as u64));
+}
+
+#[test]
+fn the_cluster_ticks_through_a_crash_until_the_schedule_is_paused() {
+    let dev = Dev::up();
+    let add = |line| ok(&dev.run(&[&words(line)[..], &["--cron", "* * * * * *"]].concat()));
+    add("schedule add pulse ticks x");
+    add("schedule add slow other x --skip-overlap --catch-up 5min");
+    let listed = |address| run(&dev, &format!("schedule ls {address}"))["schedules"][0].clone();
+    until("the first tick", PATIENCE, || listed("ticks")["last"].is_string());
+    run(&dev, "dev kill 1");
+    let killed = now_s();
+    until("ticks fall into the outage", PATIENCE, || now_s() > killed + 1);
+    run(&dev, "dev start 1");
+    until("it has caught up", PATIENCE, || second_of(&listed("ticks")["last"]) > killed + 2);
+
+    let paused = run(&dev, "schedule pause pulse");
+    assert_eq!([&paused["state"], &paused["next"]], [&json!("paused"), &Value::Null]);
+    let (ticks, last) = (stored(&dev), second_of(&paused["last"]));
+    assert_eq!(ticks, Vec::from_iter(ticks[0]..=last));
+    until("ticks fall into the pause", PATIENCE, || now_s() > last + 2);
+    assert_eq!(run(&dev, "schedule resume pulse")["state"], "active");
+    until("it ticks again", PATIENCE, || second_of(&listed("ticks")["last"]) > last);
+    assert!(stored(&dev)[ticks.len()] > last + 2);
+
+    let slow = listed("other");
+    assert!(slow["skipped"].as_u64().unwrap() > 0 && slow["catch_up_seconds"] == 300.0, "{slow}");
+    assert_eq!(lines(&dev.run(&words("recv other --peek --json"))).len(), 1);
+}
+
+#[test]
+fn a_schedule_is_found_by_its_name_and_removed_only_after_a_yes() {
+    let dev = Dev::up();
+    run(&dev, "address create b");
+    run(&dev, "access add ann --allow publish:b --out ann.keyring");
+    run(&dev, "schedule add yearly a old --cron @yearly");
+    let added = run(&dev, "schedule add yearly a new --cron @yearly --time-zone Asia/Tokyo");
+    assert!(added["next"].as_str().unwrap().ends_with("-12-31T15:00:00.000Z"), "{added}");
+    run(&dev, "schedule run yearly");
+    assert_eq!(receive(&dev, "a", 1), ["new"]);
+
+    run(&dev, "schedule add yearly b x --cron @yearly --keyring ann.keyring");
+    fails(&dev.run(&words("schedule pause yearly")), 2, &["a, b", "--address"]);
+    run(&dev, "access disable ann");
+    let table = text(&dev.run(&words("schedule ls")));
+    let [_, a, b] = Vec::from_iter(table.lines())[..] else { panic!("{table}") };
+    assert!(a.contains("active") && b.contains("revoked") && b.ends_with("ann"), "{table}");
+
+    fails(&dev.run(&words("address rm a")), 1, &["1 schedule"]);
+    fails(&dev.run(&words("schedule rm yearly --address a")), 1, &["yearly of a", "--yes"]);
+    run(&dev, "schedule rm yearly --address a --yes");
+    assert_eq!(run(&dev, "schedule rm yearly --yes")["address"], "b");
+    assert_eq!(run(&dev, "schedule ls")["schedules"], json!([]));
+    for (line, exit, code) in [
+        ("schedule resume yearly --json", 1, "no_such_job"),
+        ("schedule add n a x --cron hourly --json", 2, "invalid_schedule"),
+        ("schedule --ttl 1h add n a x --cron @daily --json", 2, "usage"),
+    ] {
+        fails_as_json(&dev.run(&words(line)), exit, code, &[]);
+    }
+}
+
+#[test]
 fn a_bad_schedule_says_so_before_its_first_tick() {
     let dev = Dev::up();
-    for (cron, zone, words) in [
+    for (cron, zone, why) in [
         ("0 0 30 2 *", "UTC", "never fires"),
         ("hourly", "UTC", "no cron expression"),
         ("@daily", "Berlin", "no time zone"),
     ] {
         let output =
             dev.run(&["schedule", "a", "x", "--cron", cron, "--time-zone", zone, "--json"]);
-        fails_as_json(&output, 2, "invalid_schedule", &[words]);
+        fails_as_json(&output, 2, "invalid_schedule", &[why]);
     }
     fails_as_json(&dev.run(&["address", "info", "a", "--json"]), 1, "no_such_address", &[]);
 

@@ -250,10 +250,19 @@ impl Commands<'_> {
         };
         // The worker ignores the result of a job that it has cancelled meanwhile.
         exit.stop = orders.borrow().cancel.map(Stop::Cancelled).or(exit.stop);
+        if exit.stop == Some(Stop::Forbidden) {
+            // First, or the job would come again at once.
+            self.stop(Err(Failure::new(
+                4,
+                Code::NotAllowed.text(),
+                "this principal may not send to an address of --then, or may not create it",
+                "let an administrator create it, or add the rule; the messages stay in the group",
+            )));
+        }
         let report = Report::new(&message, &exit);
         let is_not_run =
             exit.stop.is_none() && exit.code().is_some_and(|code| NOT_RUN.contains(&code));
-        self.has_run |= !is_not_run && exit.stop != Some(Stop::NoRequest);
+        self.has_run |= !is_not_run && exit.status.is_some();
         if is_not_run && !self.has_run {
             self.not_run.get_or_insert_with(|| describe(&exit));
             self.undecided.insert(job, report);
@@ -314,6 +323,10 @@ impl Commands<'_> {
         if let Some(result) = acknowledged {
             if let Err(error) = &result {
                 note(format!("message {id}: its job is done, but is not acknowledged: {error}"));
+                // This cluster takes no result, so every further job would fail too.
+                if matches!(error, Error::Failed { code: Code::Version, .. }) {
+                    self.stop(Err(error.clone().into()));
+                }
             }
             self.tally.acks.settled(result);
         }

@@ -24,16 +24,17 @@ use std::{
 
 use bytes::Bytes;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
-use swarmmq_client::{CancelCause, Producer, Received};
+use swarmmq_client::{CancelCause, Code, Error, Received};
 use swarmmq_protocol::limits::PLAINTEXT_BYTES_MAX;
 use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
     guard::{Guard, Verdict},
+    outputs::Outputs,
     processes::{MARKS, Processes},
 };
 use crate::support::{
-    output::{base64, counted, note},
+    output::{Failure, base64, counted, note},
     parse,
     system::{ends, unnamed_file},
 };
@@ -42,6 +43,8 @@ use crate::support::{
 const TERMINATE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Pause between two checks that the guard still runs.
 const GUARD_CHECK_PAUSE: Duration = Duration::from_secs(1);
+/// Longest delay of a command by the request for the redrives of its job.
+const REDRIVES_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What the worker wants of a job.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +60,10 @@ pub(super) enum Stop {
     Cancelled(CancelCause),
     /// The command succeeded, but sending its reply ended with this error code.
     Unreplied(&'static str),
+    /// The command succeeded, but its output was refused as result or follow-up, with this code.
+    Refused(&'static str),
+    /// The command succeeded, but this principal may not send its follow-up, or that of any job.
+    Forbidden,
     /// The command is for replies, and did not run for a message that takes none.
     NoRequest,
 }
@@ -89,8 +96,7 @@ pub(super) struct Work {
     /// Standard output is for JSON, so the output of commands goes to standard error.
     pub(super) as_json: bool,
     pub(super) guard: Guard,
-    /// Sends the output of commands as replies.
-    pub(super) replier: Option<Producer>,
+    pub(super) outputs: Outputs,
 }
 
 /// Runs the command for one message. Unless it succeeds, all processes that it started have exited
@@ -100,40 +106,95 @@ pub(super) async fn run(
     message: &Received,
     orders: &mut watch::Receiver<Orders>,
 ) -> io::Result<Exit> {
-    let Some(replier) = &work.replier else {
-        return run_command(work, message, None, orders).await;
+    let not_run = |stop| Ok(Exit { status: None, stop: Some(stop), duration: Duration::ZERO });
+    let reply = match (&work.outputs.replier, message.reply_to()) {
+        (Some(_), None) => return not_run(Stop::NoRequest),
+        (replier, to) => replier.as_ref().zip(to),
     };
-    let Some(to) = message.reply_to() else {
-        return Ok(Exit { status: None, stop: Some(Stop::NoRequest), duration: Duration::ZERO });
+    let redrives = match unless_cancelled(orders, redrives(message)).await {
+        Ok(redrives) => redrives,
+        Err(cause) => return not_run(Stop::Cancelled(cause)),
     };
-    let mut output = unnamed_file("reply")?;
-    let mut exit = run_command(work, message, Some(output.try_clone()?), orders).await?;
-    if exit.stop.is_none() && exit.code() == Some(0) {
-        let mut body = Vec::new();
-        output.rewind()?;
-        output.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_to_end(&mut body)?;
+    if !work.outputs.are_wanted() {
+        return run_command(work, (message, redrives), None, orders).await;
+    }
+    let mut output = unnamed_file("output")?;
+    let exit = run_command(work, (message, redrives), Some(output.try_clone()?), orders).await?;
+    if exit.stop.is_some() || exit.code() != Some(0) {
+        return Ok(exit);
+    }
+    let mut body = Vec::new();
+    output.rewind()?;
+    output.take(PLAINTEXT_BYTES_MAX as u64 + 1).read_to_end(&mut body)?;
+    let body = Bytes::from(body);
+    let mut stop = match unless_cancelled(orders, work.outputs.hand_in(message, &body)).await {
+        Ok(result) => result.err().map(|error| refused(message, error)),
+        Err(cause) => Some(Stop::Cancelled(cause)),
+    };
+    if let Some((replier, to)) = reply.filter(|_| stop.is_none()) {
         match replier.reply(&to, body).await {
             Ok(true) => {}
             Ok(false) => note(format!(
                 "message {}: the reply is dropped: its requester has gone, or has filled its share of the nodes",
                 message.id
             )),
-            Err(error) => exit.stop = Some(Stop::Unreplied(error.code())),
+            Err(error) => stop = Some(Stop::Unreplied(error.code())),
         }
     }
-    Ok(exit)
+    Ok(Exit { stop, ..exit })
+}
+
+/// Awaits `work`, which runs no process, unless the job is cancelled before it is done.
+async fn unless_cancelled<T>(
+    orders: &mut watch::Receiver<Orders>,
+    work: impl Future<Output = T>,
+) -> Result<T, CancelCause> {
+    let cancelled = async { orders.wait_for(|it| it.cancel.is_some()).await.ok()?.cancel };
+    tokio::select! {
+        biased;
+        done = work => Ok(done),
+        Some(cause) = cancelled => Err(cause),
+    }
+}
+
+/// How often the job has returned from the dead letters. `None`: unknown, which holds no job up.
+async fn redrives(message: &Received) -> Option<u32> {
+    // Dead letters have no records.
+    if message.address.ends_with(".dlq") {
+        return None;
+    }
+    let why = match tokio::time::timeout(REDRIVES_TIME_MAX, message.redrives()).await {
+        Ok(Ok(count)) => return Some(count),
+        Ok(Err(Error::Failed { code: Code::Version, .. })) => return None,
+        Ok(Err(error)) => error.to_string(),
+        Err(_elapsed) => "the cluster has not responded".to_owned(),
+    };
+    note(format!("message {}: SWARMMQ_REDRIVES is not set: {why}", message.id));
+    None
+}
+
+/// What it means for a job that its output was not taken. An outage or a missing rule is no
+/// failure of the job.
+fn refused(message: &Received, error: Error) -> Stop {
+    let failure = Failure::from(error.clone());
+    note(format!("message {}: its output was not taken: {}", message.id, failure.message));
+    match error {
+        Error::Failed { code: Code::NotAllowed, .. } => Stop::Forbidden,
+        _ if failure.unknown || failure.exit == 3 => Stop::Cancelled(CancelCause::Stop),
+        _ => Stop::Refused(failure.code),
+    }
 }
 
 async fn run_command(
     work: &Arc<Work>,
-    message: &Received,
+    (message, redrives): (&Received, Option<u32>),
     output: Option<File>,
     orders: &mut watch::Receiver<Orders>,
 ) -> io::Result<Exit> {
     let (begun, mut job) = (Instant::now(), Processes::new());
     // Before the start, so that there is no moment in which only `recv` knows the job.
     work.guard.begin(job, orders.borrow().deadline, &message.address);
-    let mut child = work.start(message, job, output)?;
+    let mut child = work.start((message, redrives), job, output)?;
     let group = Pid::from_child(&child);
     job.group = Some(group);
     let exited = ends(group)?;
@@ -218,7 +279,12 @@ fn has_succeeded(child: Pid) -> io::Result<bool> {
 }
 
 impl Work {
-    fn start(&self, message: &Received, job: Processes, output: Option<File>) -> io::Result<Child> {
+    fn start(
+        &self,
+        (message, redrives): (&Received, Option<u32>),
+        job: Processes,
+        output: Option<File>,
+    ) -> io::Result<Child> {
         let mut body = unnamed_file("message")?;
         body.write_all(&message.body)?;
         body.rewind()?;
@@ -249,6 +315,8 @@ impl Work {
             .env("SWARMMQ_OFFSET", message.offset.0.to_string())
             .env("SWARMMQ_POSITION", message.position().to_string())
             .env("SWARMMQ_PUBLISHED_AT", parse::rfc3339(message.published_at))
+            .envs(redrives.map(|count| ("SWARMMQ_REDRIVES", count.to_string())))
+            .envs(message.batch().map(|id| ("SWARMMQ_BATCH", id.to_string())))
             .envs(sealed_variables(message.key.as_ref(), &message.headers));
         if !message.dead_reason.is_empty() {
             // Any consumer writes reasons, and a zero byte would keep the command from starting.
@@ -261,6 +329,7 @@ impl Work {
 /// Whether a variable describes a message, and so may come from another `recv --exec`.
 fn describes_message(name: &str) -> bool {
     matches!(name, "SWARMMQ_KEY" | "SWARMMQ_DEAD_REASON" | "SWARMMQ_BASE64_KEY")
+        || matches!(name, "SWARMMQ_REDRIVES" | "SWARMMQ_BATCH")
         || name.starts_with("SWARMMQ_HEADER_")
         || name.starts_with("SWARMMQ_BASE64_HEADER_")
 }

@@ -5,6 +5,7 @@ mod exec;
 pub(crate) mod guard;
 mod job;
 mod joining;
+mod outputs;
 mod peek;
 mod print;
 mod processes;
@@ -78,6 +79,14 @@ pub(crate) struct RecvArgs {
     /// Send what the command prints as the reply to a request, if it exits with 0
     #[arg(long, requires = "exec")]
     reply: bool,
+    /// Store what the command prints as the result of the job, if it exits with 0 and the job has a
+    /// record
+    #[arg(long, requires = "exec")]
+    result: bool,
+    /// Send what the command prints to this address, with the key of the job: exactly once,
+    /// together with the acknowledgement; may be repeated
+    #[arg(long, value_name = "ADDRESS", requires = "exec")]
+    then: Vec<String>,
     /// Print exactly the bytes of each message, without a line feed after it
     #[arg(long, conflicts_with = "exec")]
     raw: bool,
@@ -95,22 +104,14 @@ pub(crate) struct RecvArgs {
     #[arg(long, value_name = "TIME", default_value = "10s", requires = "exec", value_parser = parse::duration)]
     grace: Duration,
     /// Stop a command that runs for longer than this; it counts as a failed attempt
-    #[arg(long, value_name = "TIME", requires = "exec", value_parser = time_limit)]
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = parse::time_limit)]
     job_timeout: Option<Duration>,
     /// End after this time, with exit code 8 if that is before N messages
-    #[arg(long, value_name = "S", value_parser = time_limit)]
+    #[arg(long, value_name = "S", value_parser = parse::time_limit)]
     timeout: Option<Duration>,
     /// End when no message has arrived for this time, e.g. after the backlog
-    #[arg(long, value_name = "TIME", conflicts_with = "peek", value_parser = time_limit)]
+    #[arg(long, value_name = "TIME", conflicts_with = "peek", value_parser = parse::time_limit)]
     idle_timeout: Option<Duration>,
-}
-
-fn time_limit(text: &str) -> Result<Duration, String> {
-    let timeout = parse::duration(text)?;
-    if timeout.is_zero() {
-        return Err("0 leaves no time for anything; for no limit, omit this option".to_owned());
-    }
-    Ok(timeout)
 }
 
 impl RecvArgs {
@@ -188,6 +189,7 @@ pub(crate) async fn run(args: &RecvArgs, target: &Target, as_json: bool) -> Outc
         return Err(Failure::usage("--peek reads one address", "`swarmmq address ls` lists them"));
     }
     groups::name(args.group())?;
+    args.then.iter().try_for_each(|target| addresses::sendable(target).map(drop))?;
     let format = args.format(as_json)?;
     let until = args.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let connect_time = args.timeout.unwrap_or(CONNECT_TIME_MAX).min(CONNECT_TIME_MAX);
@@ -225,13 +227,17 @@ async fn receive(
         let Some(command) = &args.exec else {
             return print::run(args, open.insert(consumer), &mut ends, format, &mut tally).await;
         };
+        let outputs = tokio::select! {
+            outputs = outputs::Outputs::new(&client, args) => outputs?,
+            () = ends.stops.next() => return Ok(End::Signal),
+        };
         let work = job::Work {
             command: command.clone(),
             group: args.group().to_owned(),
             context: target.variables()?,
             as_json: format == Format::Json,
             guard: guard::Guard::start(target, consumer.death_token(), args.group())?,
-            replier: args.reply.then(|| client.producer(Default::default())),
+            outputs,
         };
         exec::run(args, work, consumer, &mut ends, &mut tally).await
     };

@@ -50,11 +50,12 @@ impl Report {
         let result = match exit.stop {
             None if exit.code() == Some(0) => Outcome::Acknowledged,
             Some(Stop::Cancelled(CancelCause::LeaseLost)) => Outcome::LeaseLost,
-            Some(Stop::Cancelled(CancelCause::Stop)) => Outcome::GivenBack,
+            Some(Stop::Cancelled(CancelCause::Stop) | Stop::Forbidden) => Outcome::GivenBack,
             Some(Stop::NoRequest) => Outcome::DeadLettered,
-            None | Some(Stop::Cancelled(CancelCause::Timeout(_)) | Stop::Unreplied(_)) => {
-                Outcome::Failed
-            }
+            None
+            | Some(
+                Stop::Cancelled(CancelCause::Timeout(_)) | Stop::Unreplied(_) | Stop::Refused(_),
+            ) => Outcome::Failed,
         };
         let has_failed = !matches!(result, Outcome::Acknowledged | Outcome::GivenBack);
         Self {
@@ -106,6 +107,7 @@ pub(super) fn describe(exit: &Exit) -> String {
             format!("timed out after {}", parse::time_span(time))
         }
         (Some(Stop::Unreplied(code)), ..) => format!("its reply was not confirmed: {code}"),
+        (Some(Stop::Refused(code)), ..) => format!("its output was refused: {code}"),
         (Some(Stop::NoRequest), ..) => "no request".to_owned(),
         (Some(Stop::Cancelled(CancelCause::LeaseLost)), ..) => {
             "stopped, because its lease was lost".to_owned()

@@ -1,6 +1,8 @@
 //! `send`: publishes one message, one message several times, files, or each line of standard input.
 
+mod batch;
 pub(crate) mod bodies;
+mod job_options;
 
 use std::{collections::VecDeque, fmt, path::PathBuf, time::Duration};
 
@@ -16,7 +18,11 @@ use swarmmq_protocol::{
 };
 use tokio::time::Instant;
 
-use self::bodies::{Bodies, Place, Places};
+use self::{
+    batch::BatchArgs,
+    bodies::{Bodies, Place, Places},
+    job_options::JobArgs,
+};
 use crate::support::{
     addresses, cluster_status,
     discover::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Target},
@@ -56,7 +62,8 @@ pub(crate) struct SendArgs {
     /// --dedup-window, nothing is sent, and the id of that one is printed
     #[arg(long, value_name = "NAME")]
     dedup_key: Option<String>,
-    /// Take the place of the message with this --dedup-key; fails if a group has had that
+    /// Take the place of the message with this --dedup-key. Fails if a group has had that, unless
+    /// this one is --unique or the address has --dedup-window 0
     #[arg(long, requires = "dedup_key", conflicts_with = "count")]
     replace: bool,
     /// Keep the name taken for exactly this time, whatever becomes of the message; at most 30d
@@ -94,13 +101,52 @@ pub(crate) struct SendArgs {
     /// Time for each message to be stored; after it, the outcome of the message is unknown
     #[arg(long, value_name = "S", default_value = "30", value_parser = parse::duration)]
     deadline: Duration,
+    #[command(flatten)]
+    job: JobArgs,
+    #[command(flatten)]
+    batch: BatchArgs,
 }
 
 impl SendArgs {
     fn delivery(&self) -> DeliveryOptions {
         let due = self.delay.map(Due::After).or(self.at.map(Due::At));
         let Self { ttl, priority, replace: replaces, dedup_for, .. } = *self;
-        DeliveryOptions { due, ttl, priority, replaces, dedup_for, job: Default::default() }
+        DeliveryOptions { due, ttl, priority, replaces, dedup_for, job: self.job.options() }
+    }
+
+    fn message(&self, body: Bytes) -> Message {
+        let mut message = Message::new(&self.address, body);
+        message.key = self.key.clone().map(Bytes::from);
+        message.is_traced = self.trace;
+        message.delivery = self.delivery();
+        message.dedup_key = self.dedup_key.clone().map(Bytes::from);
+        self.headers
+            .iter()
+            .fold(message, |message, (name, value)| message.header(name, value.clone()))
+    }
+
+    /// Checks the options, and begins to read the messages.
+    fn bodies(&self, is_batch: bool) -> Outcomes<Bodies> {
+        addresses::sendable(&self.address)?;
+        self.job.check()?;
+        let hint = "correct --delay, --at, --ttl, --priority, --dedup-for, --attempts or --backoff";
+        let checked = self.delivery().check(self.order.unwrap_or(Order::None));
+        checked.map_err(|error| Failure::usage(error.to_string(), hint))?;
+        let bodies = Bodies::of(self.body.as_deref(), self.count, &self.files)?;
+        let is_one = bodies.are_given() && self.files.len() <= 1;
+        if self.dedup_key.is_some() && !is_one {
+            return Err(Failure::usage(
+                "--dedup-key can only be used with a single message",
+                "run `swarmmq send` once for each message, with its own ID",
+            ));
+        }
+        if self.job.wait && !is_one && !is_batch {
+            return Err(Failure::usage(
+                "--wait is for a single message, or for a batch",
+                "to wait for all of them, add --batch; `--file -` sends all input as one message",
+            ));
+        }
+        Ok(bodies)
     }
 }
 
@@ -134,17 +180,8 @@ impl<'a> Sent<'a> {
 
 /// Runs `send`.
 pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
-    addresses::sendable(&args.address)?;
-    let order = args.order.unwrap_or(Order::None);
-    let hint = "correct --delay, --at, --ttl, --priority or --dedup-for";
-    args.delivery().check(order).map_err(|error| Failure::usage(error.to_string(), hint))?;
-    let mut bodies = Bodies::of(args.body.as_deref(), args.count, &args.files)?;
-    if args.dedup_key.is_some() && (!bodies.are_given() || args.files.len() > 1) {
-        return Err(Failure::usage(
-            "--dedup-key can only be used with a single message",
-            "run `swarmmq send` once for each message, with its own ID",
-        ));
-    }
+    let callbacks = args.batch.callbacks()?;
+    let (mut args, bodies) = (args.clone(), args.bodies(callbacks.is_some())?);
     // An address with the default order could never take this message.
     let creates = args.order.is_some() || args.delivery().check(Order::Total).is_ok();
     let client =
@@ -160,6 +197,37 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
     } else {
         producer
     };
+    if let Some(callbacks) = callbacks {
+        batch::run(&args, (&client, &producer), (bodies, callbacks), as_json).await?;
+    } else {
+        if args.job.wait {
+            args.job.require_record(&client, &args.address).await?;
+        }
+        let sent = send_each(&args, (&client, &producer), (bodies, in_flight_max), as_json).await;
+        let receipt = sent.map_err(|mut failure| {
+            if !creates && failure.code == Code::NoSuchAddress.text() {
+                failure.hint =
+                    "for a priority, create it with `--order key` or `--order none`".into();
+            }
+            failure
+        })?;
+        if let Some(receipt) = receipt.filter(|_| args.job.wait) {
+            args.job.print_result(&client, (&args.address, &receipt), as_json).await?;
+        }
+    }
+    // All outcomes are known. Closing the session is optional.
+    let _in_time = tokio::time::timeout(CLOSE_TIME_MAX, producer.close()).await.is_ok();
+    client.close().await;
+    Ok(0)
+}
+
+/// Sends messages that are no batch, and returns the last receipt.
+async fn send_each(
+    args: &SendArgs,
+    (client, producer): (&SwarmMq, &Producer),
+    (mut bodies, in_flight_max): (Bodies, usize),
+    as_json: bool,
+) -> Outcomes<Option<Receipt>> {
     let mut sending = Sending {
         args,
         as_json,
@@ -167,6 +235,7 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
         output: Writer::for_text()?,
         pending: VecDeque::new(),
         sent: 0,
+        receipt: None,
         failed: Places::default(),
         unknown: Places::default(),
         failure: None,
@@ -180,29 +249,24 @@ pub(crate) async fn run(args: &SendArgs, target: &Target, as_json: bool) -> Outc
             signal?;
             return Err(sending.interrupted().await);
         }
-        () = sending.all(&client, &producer, &mut bodies, in_flight_max) => {}
+        () = sending.all(client, producer, &mut bodies, in_flight_max) => {}
     }
     if !as_json && !sending.prints_each && (sending.sent > 0 || sending.failure.is_none()) {
         let plural = if sending.sent == 1 { "" } else { "s" };
         print_line(format!("sent {} message{plural} to {}", sending.sent, args.address));
     }
-    if let Some(mut failure) = sending.into_failure() {
-        if !creates && failure.code == Code::NoSuchAddress.text() {
-            failure.hint = "for a priority, create it with `--order key` or `--order none`".into();
-        }
+    let receipt = sending.receipt;
+    if let Some(failure) = sending.into_failure() {
         // The problem may be over by now, so only an unknown outcome is explained.
         let is_refused = failure.code == Code::NotAllowed.text();
         let problem = if failure.unknown && !is_refused {
-            Some(cluster_status::problem(&client).await)
+            Some(cluster_status::problem(client).await)
         } else {
             None
         };
         return Err(failure.because(problem.as_deref()));
     }
-    // All outcomes are known. Closing the session is optional.
-    let _in_time = tokio::time::timeout(CLOSE_TIME_MAX, producer.close()).await.is_ok();
-    client.close().await;
-    Ok(0)
+    Ok(receipt)
 }
 
 struct Sending<'a> {
@@ -213,6 +277,8 @@ struct Sending<'a> {
     output: Writer,
     pending: VecDeque<(Place, Pending)>,
     sent: u64,
+    /// That of the latest message that is stored.
+    receipt: Option<Receipt>,
     /// Messages that are certainly not stored.
     failed: Places,
     /// Messages that may be stored.
@@ -272,25 +338,13 @@ impl Sending<'_> {
                     self.is_stopped |= matches!(place, Place::Line(_));
                     self.failed(place.clone(), failure);
                 }
-                Ok(body) => match producer.enqueue(self.message(body)).await {
+                Ok(body) => match producer.enqueue(self.args.message(body)).await {
                     Ok(pending) => self.pending.push_back((place.clone(), pending)),
                     Err(error) => self.refused(place.clone(), error),
                 },
             }
             self.last = Some(place);
         }
-    }
-
-    fn message(&self, body: Bytes) -> Message {
-        let mut message = Message::new(&self.args.address, body);
-        message.key = self.args.key.clone().map(Bytes::from);
-        message.is_traced = self.args.trace;
-        message.delivery = self.args.delivery();
-        message.dedup_key = self.args.dedup_key.clone().map(Bytes::from);
-        self.args
-            .headers
-            .iter()
-            .fold(message, |message, (name, value)| message.header(name, value.clone()))
     }
 
     /// Asks the cluster why nothing is acknowledged, and prints the reason once.
@@ -348,6 +402,7 @@ impl Sending<'_> {
         match result {
             Ok(receipt) => {
                 self.sent += 1;
+                self.receipt = Some(receipt);
                 let address = &self.args.address;
                 let line = if self.as_json {
                     serde_json::to_string(&Sent::new(address, &receipt))
@@ -364,6 +419,10 @@ impl Sending<'_> {
                 } else {
                     return;
                 };
+                if self.args.job.wait && !self.as_json {
+                    // Standard output is for the result.
+                    return note(line);
+                }
                 self.output.write((line + "\n").into_bytes());
             }
             Err(error) => self.refused(place, error),
