@@ -36,6 +36,23 @@ def frame(kind, request, body, extensions=b""):
     return pack(">IBBHQ", len(body) + len(extensions), kind, 0, len(extensions), request) + body + extensions
 
 
+def compact(*values):
+    """Numbers, strings, lists of values, and bytes that are encoded already. A tuple is a structure."""
+    def one(value):
+        if isinstance(value, int):
+            return leb128(value)
+        if isinstance(value, str):
+            return leb128(len(value)) + value.encode()
+        if isinstance(value, list):
+            return leb128(len(value)) + compact(*value)
+        return compact(*value) if isinstance(value, tuple) else value
+    return b"".join(map(one, values))
+
+
+def some(*values):
+    return (1, *values)
+
+
 def handshake():
     private, admission, client_nonce, server_nonce, binding = (bytes(range(start, start + 32)) for start in (0, 0x20, 0x40, 0x80, 0xC0))
     client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 2, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
@@ -58,6 +75,68 @@ def handshake():
         print(label, value.hex())
 
 
+def jobs(sealed):
+    """Every case of verb 160, with `sealed` for each message: what the code shows, frame kind, body."""
+    none = 0
+    address, group, job, batch, digest = "shop.orders", "billing", (bytes(16), 2, 3, 77), bytes([3]) * 16, bytes([8]) * 16
+    lease, rules = (address, group, job, 9, 1), ("0 2 * * *", "Europe/Berlin", 3_600_000)
+    requests = [
+        ("CheckTarget(", 1, address),
+        ("result: None, follow_ups: [], batches: []", 2, lease, none, [], []),
+        ("on_success: None, on_failure: None", 2, lease, some(sealed), [sealed], [(batch, none, none)]),
+        ("note: Step", 3, lease, 0, sealed),
+        ("note: Progress", 3, lease, 1, sealed),
+        ("group: None, until: Now, steps_from: None, with_message: false", 4, address, 1, job, none, none, 0, none, 0),
+        ("until: Ended, steps_from: Some(2), with_message: true", 4, address, 1, job, some(9), some(group), 1, some(2), 1),
+        ("until: Changed(7)", 4, address, 2, digest, none, 2, 7, none, 0),
+        ("Cancel(", 5, job, address, 3, 9),
+        ("keep_s: 600", 6, address, 600),
+        ("ListKept(None)", 7, none),
+        ("ListKept(Some(", 7, some(address)),
+        ("Count(", 8, address),
+        ("OpenBatch(", 9, batch, some(sealed), some(sealed)),
+        ("RenewBatch(", 10, batch),
+        ("count: None", 11, batch, none),
+        ("count: Some(100)", 11, batch, some(100)),
+        ("waits: false", 12, batch, 0),
+        ("waits: true", 12, batch, 1),
+        ("catch_up: 3600s, skips_overlap: true", 13, digest, sealed, 1, "nightly", rules, 1),
+        ("skips_overlap: false }, None", 13, digest, sealed, 2, rules, 0, none),
+        ("skips_overlap: false }, Some(", 13, digest, sealed, 2, rules, 0, some(TIME_MS)),
+        ("Reseal(", 13, digest, sealed, 3, job),
+        ("is_paused: false", 14, address, digest, 0),
+        ("is_paused: true", 14, address, digest, 1),
+        ("RemoveSchedule(", 15, address, digest),
+        ("verb: Schedule(", 16, address, digest),
+        ("address: None, after: None", 17, none, none),
+        ("after: Some(", 17, some(address), some(address, digest)),
+    ]
+    bare, times = (0, [], 0, 0, (none,) * 5, 7, none, none, [], none), (some(TIME_MS),) * 3
+    full = (1, [(TIME_MS, "no stock")], 2, 1, some(batch), times, some(9), 7, some(sealed), some(sealed), [sealed], some(sealed))
+    states = ["Delayed", "Waiting", "Running", "Retrying", "Succeeded", "Dead", "Cancelled", "Expired", "Gone"]
+    held = (address, digest, none, 1, rules, 0, 1, none, 1 << 40, none, TIME_MS, 0, none)
+    kept = [(address, digest, some("nightly"), 0, rules, 0, state, some("app"), 1 << 40, some(TIME_MS), TIME_MS, 4, some(TIME_MS)) for state in (0, 2, 3)]
+    responses = [
+        ("Record(None)", 4, none),
+        *((f"group: None, state: {text}", 4, some(job, none, state, bare)) for state, text in enumerate(states)),
+        ("redrives: 2, steps: 1", 4, some(job, some(group), 4, full)),
+        ("Reached(2)", 5, 2),
+        ("Kept([], None)", 7, [], none),
+        ("600)], Some(", 7, [(address, 600)], some(address)),
+        ("records: 1, begun: 2, in_batches: 3, successors: 4, incoming: 5, schedules: 6", 8, 600, 1, 2, 3, 4, 5, 6),
+        ("state: Open, total: None", 12, batch, 0, none, 1, 0, TIME_MS, none),
+        *((f"state: {text}, total: Some(3)", 12, batch, state, some(3), 2, 1, TIME_MS, some(TIME_MS)) for state, text in enumerate(["Running", "Succeeded", "Failed"], 1)),
+        ("name: None, is_held: true", 16, held, sealed),
+        ("schedules: [], next: None", 17, [], none),
+        ("state: Revoked", 17, kept, some(address, digest)),
+        ("Address(None)", 18, none),
+    ]
+    return [
+        *((f"Admin {label}", 0x30, compact(b"\xa0", 3, *values)) for label, *values in requests),
+        *((f"AdminReply {label}", 0x31, compact(b"\xa0", *values)) for label, *values in responses),
+    ]
+
+
 def options():
     address, group, shard, deadline = name("shop.orders"), name("billing"), pack(">I", 3), pack(">I", 30_000)
     head = bytes([2, 1]) + (7).to_bytes(16, "big") + pack(">QIQI", 1, 0, 1 << 40, 0) + bytes([7]) * 32 + address
@@ -65,7 +144,8 @@ def options():
 
     def row(*options, key=b"", dedup=b"", trace=b""):
         """A row up to the end of its tag. Four bytes of ciphertext follow."""
-        options = b"".join(pack(">BBQ", kind, 8, value) for kind, value in options)
+        values = [(kind, value if isinstance(value, bytes) else pack(">Q", value)) for kind, value in options]
+        options = b"".join(bytes([kind, len(value)]) + value for kind, value in values)
         fields = [key, dedup, trace, options and bytes([len(options)]) + options]
         flags = sum(1 << bit for bit, field in enumerate(fields) if field)
         rest = (1).to_bytes(6, "big") + TIME_MS.to_bytes(6, "big") + b"".join(fields) + bytes([9]) * 16
@@ -117,6 +197,9 @@ def options():
         *(("Publish flags: 8", 0x14, publish(row(option))) for option in (delay, due, ttl, high, low)),
         *(("Publish flags: 10", 0x14, publish(row(option, dedup=dedup))) for option in (replace, dedup_for)),
         ("Publish flags: 15", 0x14, publish(row(delay, ttl, high, replace, dedup_for, key=key, dedup=dedup, trace=trace))),
+        ("#", "A unique job with a record of 600 s, 3 attempts, and pauses from 2 s to 9 s; a job of a batch."),
+        ("Publish flags: 10", 0x14, publish(row((7, 600), (8, 3), (9, 2_000), (10, 9_000), (11, 1), dedup=dedup))),
+        ("Publish flags: 8", 0x14, publish(row((13, bytes([3]) * 16 + pack(">I", 2))))),
         ("Published outcome: Failed, code: 90, duplicate: true", 0x15, pack(">HHBHBQ", 1, 1, 1, 90, 1, 2**64 - 1)),
         ("Subscribe start: Some(Oldest), resumes: true", 0x20, subscribe(1, 1)),
         ("Subscribe start: Some(End), resumes: false", 0x20, subscribe(2, 0)),
@@ -144,6 +227,7 @@ def options():
         ("AdminReply first_missing: None, limit_reached: None", 0x31, group_info([0])),
         ("AdminReply limit_reached: Some(Leases)", 0x31, group_info([1, 1])),
         ("AdminReply limit_reached: Some(Memory)", 0x31, group_info([1, 3])),
+        *jobs(batch(row((12, 1)))),
     ]
 
     print("# The optional fields, flags, extensions and variants that the other files lack: kind, fields as the code shows them, whole")
@@ -156,21 +240,6 @@ def options():
 
 
 def admin():
-    def compact(*values):
-        """Numbers, strings, lists of values, and bytes that are encoded already. A tuple is a structure."""
-        def one(value):
-            if isinstance(value, int):
-                return leb128(value)
-            if isinstance(value, str):
-                return leb128(len(value)) + value.encode()
-            if isinstance(value, list):
-                return leb128(len(value)) + compact(*value)
-            return compact(*value) if isinstance(value, tuple) else value
-        return b"".join(map(one, values))
-
-    def some(*values):
-        return (1, *values)
-
     none = 0
     address, group, till = "shop.orders", "billing", "till-7"
     settings = (some(60_000), some(3), some(5_000), some(1 << 30), none, some(9), none, some(1), none, none, none, some(4096), some(3))
@@ -271,6 +340,7 @@ def admin():
         ("Access(KeyUses", 150),
         ("Access(Overlaps", 151),
         ("Access(ScheduleRoster", 152, "roster"),
+        ("Job(JobRequest", 160, 3, 18, message),
     ]
     answers = [
         ("Addresses", 79, [("a", 0), (address, 2)]),
@@ -310,6 +380,7 @@ def admin():
         ("ClosedGroups", 142, [(address, group, till)]),
         ("KeyUses", 150, some([(1 << 40, [address])])),
         ("Overlaps", 151, [(till, TIME_MS)]),
+        ("Job(Address", 160, 18, some(address)),
     ]
 
     print("# Every request of an operator and every response, whole frames in hex: Q or A, its name in the code, bytes. The producer is \"till-7\"")

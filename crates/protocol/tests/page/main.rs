@@ -27,6 +27,7 @@ use swarmmq_protocol::{
     },
     id::{ClusterId, NodeId, ProducerName},
     key_pair::PrivateKey,
+    job::{BatchId, JobOptions, Membership},
     limits,
     mac::{MacKey, producer_of, sha256},
     time::WallTime,
@@ -133,6 +134,15 @@ fn the_code_reads_every_option_as_its_vector_says() {
         dedup_for: Some(seconds(300)),
         ..plain
     };
+    let unique = JobOptions {
+        keep_s: 600,
+        attempts_max: 3,
+        backoff_first_ms: 2000,
+        backoff_max_ms: 9000,
+        is_unique: true,
+        ..JobOptions::NONE
+    };
+    let member = Membership { batch: BatchId([3; 16]), generation: 2 };
     let expected = [
         plain,
         plain,
@@ -144,6 +154,8 @@ fn the_code_reads_every_option_as_its_vector_says() {
         DeliveryOptions { replaces: true, ..plain },
         DeliveryOptions { dedup_for: every.dedup_for, ..plain },
         every,
+        DeliveryOptions { job: unique, ..plain },
+        DeliveryOptions { job: JobOptions { batch: Some(member), ..JobOptions::NONE }, ..plain },
     ];
     assert_eq!(options, expected);
 }
