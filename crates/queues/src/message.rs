@@ -142,6 +142,12 @@ impl Message {
         }
     }
 
+    /// When a copy of a delayed message is due. That of a successor waits for no predecessor.
+    pub fn copy_due_at(&self) -> Option<WallTime> {
+        let own = self.tracking().follows.map(|it| it.due_at.unwrap_or(self.published_at));
+        self.due_at().map(|at| own.unwrap_or(at))
+    }
+
     pub(crate) fn set_tracking(&mut self, tracking: Tracking) {
         self.job =
             (tracking != Tracking::default()).then(|| Arc::new(JobDetails::Tracked(tracking)));

@@ -126,7 +126,7 @@ fn item_of(queue: &Queue, offset: u64, message: &Message) -> InventoryItem {
             accepted_as,
             bytes: message.length,
             since: message.dead.as_ref().map_or(message.published_at, |dead| dead.at),
-            due_at: message.due_at(),
+            due_at: message.copy_due_at(),
             progress: message.dead.as_ref().map(|dead| progress_of(dead, offset)),
         },
         expires_at: message.timing.as_ref().and_then(|timing| timing.expires_at),

@@ -124,11 +124,11 @@ impl Download {
             Missing::Entries { records, .. } => return Ok(reads(records.iter().copied())),
             Missing::Payloads { of, payloads } => (of, payloads),
         };
-        let stored = self.image.iter().flat_map(Image::messages);
+        let stored = self.image.iter().flat_map(Image::stored);
         self.stored.extend(stored.map(|(_, _, message)| (id_of(&message), message.place)));
         // A dead letter can share its position with the original.
         let missing: BTreeMap<Position, (PayloadId, Address)> = of
-            .messages()
+            .stored()
             .filter(|(_, _, message)| !self.stored.contains_key(&id_of(message)))
             .map(|(address, _, message)| (message.place, (id_of(&message), address.clone())))
             .collect();
@@ -232,7 +232,7 @@ impl Download {
             Missing::Entries { records, .. } if records.is_empty() => true,
             Missing::Payloads { mut of, .. }
                 if of
-                    .messages()
+                    .stored()
                     .all(|(_, _, message)| self.stored.contains_key(&id_of(&message))) =>
             {
                 of.relocate(|message| self.stored[&id_of(message)]);

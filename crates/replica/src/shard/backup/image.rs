@@ -149,9 +149,9 @@ impl Image {
         &self.state.data
     }
 
-    /// Number of its messages.
+    /// Number of its [payloads](Image::payloads).
     pub fn count(&self) -> u64 {
-        self.state.data.queues.active().map(|queue| queue.count()).sum()
+        self.state.data.with_payloads().map(|(_, index)| index.len() as u64).sum()
     }
 
     /// Index and term of the latest entry.
@@ -175,7 +175,7 @@ impl Image {
                 address: address.clone(),
                 offset,
                 place,
-                due_at: message.due_at(),
+                due_at: message.copy_due_at(),
                 priority,
                 head: message.head.clone(),
                 length,
@@ -207,6 +207,12 @@ impl Image {
             let address = &queue.address;
             queue.all().map(move |(offset, message)| (address, offset, message))
         })
+    }
+
+    /// The same with what is kept for jobs: all that has a payload.
+    pub(super) fn stored(&self) -> impl Iterator<Item = (&Address, u64, Cow<'_, Message>)> {
+        let indexes = self.state.data.with_payloads();
+        indexes.flat_map(|(address, it)| it.iter().map(move |(at, it)| (address, at, it)))
     }
 
     /// Gives every message another position.
