@@ -138,10 +138,6 @@ pub(crate) struct Place {
 impl Place {
     pub(crate) async fn of(link: Link, address: Address, name: &[u8]) -> Result<Self, Error> {
         let key = link.hash(&address, name).await?;
-        Self::of_key(link, address, key).await
-    }
-
-    async fn of_key(link: Link, address: Address, key: DedupHash) -> Result<Self, Error> {
         let shard = shard_of_name(&address, &key, &link.resolve(&address, false).await?);
         Ok(Self { link, address, key, shard })
     }
@@ -177,6 +173,10 @@ impl Place {
         keys: &Keys,
         Sealed { batch, .. }: &Sealed,
     ) -> Result<(Message, std::sync::Arc<str>), Error> {
+        // A node must not get a message sealed anew, or sent again, as if it were a template.
+        if !batch.first().options().job.is_tick {
+            return Err(Error::unexpected());
+        }
         let opened = Opener::new(keys).open_template(&self.address, batch);
         let opened = opened.map_err(|error| Error::Open { id: batch.id().to_string(), error })?;
         let at = (&self.address, DeliveryId { shard: self.shard, offset: Offset(0) });
@@ -310,13 +310,16 @@ impl SwarmMq {
 
     /// For a rotation of keys: seals the template of a schedule anew, with the keys that its sender
     /// has now. Returns whether it has. It leaves one alone that another principal has sealed.
+    ///
+    /// * `shard`: the one that has listed it. A connection for administration resolves no address.
     #[doc(hidden)]
     pub async fn reseal_schedule(
         &self,
-        info: &ScheduleInfo,
+        (shard, info): (ShardId, &ScheduleInfo),
         of_sender: &Keys,
     ) -> Result<bool, Error> {
-        let place = Place::of_key(self.link(), info.address.clone(), info.key).await?;
+        let place =
+            Place { link: self.link(), address: info.address.clone(), key: info.key, shard };
         let (_, old) = place.read().await?;
         let (message, sender) = place.open(of_sender, &old)?;
         if *sender != *of_sender.keyring().principal() {

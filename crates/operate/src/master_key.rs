@@ -12,7 +12,7 @@ use std::{
 use swarmmq_admin::roster::Roster;
 use swarmmq_client::{Code, Options, SwarmMq};
 use swarmmq_protocol::{key_pair::PublicKey, principal::is_root, time::format_duration};
-use swarmmq_seal::{ClientKeyring, MasterKey};
+use swarmmq_seal::{ClientKeyring, Keys, MasterKey};
 use swarmmq_text::{CONFIGURATION_BYTES_MAX, KEY_BYTES_MAX};
 use tokio::{io::AsyncReadExt, process::Command};
 use zeroize::Zeroizing;
@@ -199,6 +199,12 @@ impl Operator {
     /// A keyring with which `key` connects as root.
     pub(crate) fn keyring_of(&self, key: &MasterKey) -> ClientKeyring {
         self.keyring.for_principal(None, key.signing_key().clone())
+    }
+
+    /// The keys with which `name` seals in a `roster` that was just made. `None`: it is no member.
+    pub(crate) fn keys_of_sender(&self, roster: &Roster, name: &str) -> Outcomes<Option<Keys>> {
+        let keys = self.key.keys_of_sender(roster, (name, &self.keyring), &mut random);
+        keys.map_err(|error| Failure::new(4, "forged", error.to_string(), ""))
     }
 
     /// Connects as root by the master key, for administration.

@@ -32,6 +32,7 @@ use crate::{
     overlaps,
     random::random,
     reasons::unexpected,
+    templates::Resealing,
 };
 
 /// Longest wait for all clients to confirm new keys.
@@ -67,6 +68,8 @@ pub struct Change {
     pub old: Roster,
     /// The one that counts now.
     pub new: Roster,
+    /// What has become of the templates of schedules.
+    pub resealing: Resealing,
     /// Whether ended epochs may have kept only the grants of their stored messages.
     is_tight: bool,
 }
@@ -109,7 +112,8 @@ async fn space(client: &SwarmMq, old: &Roster) -> Space {
 }
 
 impl Operator {
-    /// Gives the cluster the next roster, with the members that `edit` leaves.
+    /// Gives the cluster the next roster, with the members that `edit` leaves. Then it seals the
+    /// templates of schedules anew, also those that an earlier change has left.
     pub async fn change(
         &self,
         client: &SwarmMq,
@@ -120,7 +124,7 @@ impl Operator {
         if terms.rotation == Rotation::None {
             stored = self.prepare_for_new_readers(client, &mut edit).await?;
         }
-        let change = self.submit(client, terms, stored.as_ref(), edit).await?;
+        let mut change = self.submit(client, terms, stored.as_ref(), edit).await?;
         let can_lack_grants = stored.is_some() || terms.rotation == Rotation::All;
         if (change.is_tight || can_lack_grants && change.withholds_grants())
             && let Err(failure) = self.grant_latecomers(client, &change.new).await
@@ -128,6 +132,12 @@ impl Operator {
             note(format!(
                 "warning: messages that were stored during this change may wait for their keys: {}\n  next: `swarmmq access rotate`",
                 failure.message
+            ));
+        }
+        change.resealing = self.reseal_templates(client, &change.new).await;
+        if let Some(shortfall) = change.resealing.shortfall() {
+            note(format!(
+                "warning: the change of access is made, but {shortfall}\n  next: `swarmmq status`, then `swarmmq access rotate`"
             ));
         }
         Ok(change)
@@ -153,6 +163,10 @@ impl Operator {
         self.key.check_members(&members)?;
         let rotation =
             self.submit(client, &Rotation::At(prefixes).into(), None, |_| Ok(())).await?;
+        // Before the survey: a template counts as stored, so the reader would get its epoch.
+        if let Some(shortfall) = self.reseal_templates(client, &rotation.new).await.shortfall() {
+            note(format!("warning: the new reader may get earlier keys, because {shortfall}"));
+        }
         let survey = async {
             let all = rotation.confirmations(client).await?;
             let is_confirmed = all.unconfirmed.is_empty() && all.silent.is_empty();
@@ -283,14 +297,15 @@ impl Operator {
             let or = "or replace root's key: `swarmmq access rotate root --overlap 0 --out FILE`";
             check_root(root, earlier[0], or)?;
         }
+        let resealing = Resealing::default();
         match self.key.next_roster_knowing(stored, &earlier, members.clone(), rotation, &mut random)
         {
             Err(RosterError::TooLarge(_)) => {}
-            new => return Ok(Change { new: new?, old, is_tight: false }),
+            new => return Ok(Change { new: new?, old, resealing, is_tight: false }),
         }
         let space = space(client, &old).await;
         let new = self.key.next_roster_within(&space, &earlier, members, rotation, &mut random)?;
-        Ok(Change { old, new, is_tight: space.uses.is_some() })
+        Ok(Change { old, new, resealing, is_tight: space.uses.is_some() })
     }
 
     /// Only the operator knows of changes that neither the backup nor the file has.

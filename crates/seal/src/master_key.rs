@@ -20,7 +20,7 @@ use swarmmq_protocol::{
     key_pair::{AgreementKey, PrivateKey, PublicKey},
     limits::{PRINCIPALS_MAX, RULES_MAX},
     mac::owned_by,
-    principal::ROOT,
+    principal::{PrincipalName, ROOT},
 };
 use zeroize::Zeroizing;
 
@@ -349,6 +349,40 @@ impl MasterKey {
             keeps_authors: true,
         };
         self.try_roster(&[base], members, attempt, random)
+    }
+
+    /// Keys that open and seal as the sender `name` does in `roster`. `None`: it is no member.
+    ///
+    /// Their keyring is `model` with that name, and with a private key that no cluster admits.
+    /// `roster` must be one that this key has just made: its signature is not checked again.
+    pub fn keys_of_sender(
+        &self,
+        roster: &Roster,
+        (name, model): (&str, &ClientKeyring),
+        random: &mut dyn FnMut(&mut [u8]),
+    ) -> Result<Option<Keys>, RosterError> {
+        if roster.master != self.public() {
+            return Err(RosterError::Forged);
+        }
+        let Contents { edition, members, epochs } = &roster.contents;
+        let Some(member) = members.get(name) else { return Ok(None) };
+        let private = PrivateKey::new(draw(random));
+        let stand_in = Member { key: private.public(), previous_key: None, ..member.clone() };
+        let own =
+            epochs.iter().filter(|(id, it)| it.sender == name && id.version() >= member.since);
+        let epochs = BTreeMap::from_iter(own.map(|(id, epoch)| (*id, epoch.clone())));
+
+        // This roster never leaves the function. It has the stand-in as its only member.
+        let members = [(name.to_owned(), stand_in)].into();
+        let contents = Contents { edition: edition.clone(), members, epochs: epochs.clone() };
+        let mut single = Roster::signed(&self.signing, contents);
+        let secrets = self.secrets(edition)?;
+        let grantees = self.add_boxes(&secrets, &mut single, random)?;
+        for (id, epoch) in &epochs {
+            add_grants(&secrets, &mut single, *id, &grantees.plan(Some(name), &epoch.prefixes));
+        }
+        let keyring = model.for_principal(PrincipalName::parse(name).ok().as_ref(), private);
+        Keys::of_roster(&keyring, &single).map(Some).map_err(|_| RosterError::Forged)
     }
 
     fn try_roster(

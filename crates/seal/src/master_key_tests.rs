@@ -395,3 +395,25 @@ fn copies_of_a_session_that_have_redrawn_their_key_share_no_key_stream() {
     assert_eq!(second_message(None), second_message(None));
     assert_ne!(second_message(Some(100)), second_message(Some(200)));
 }
+
+#[test]
+fn the_master_key_opens_and_seals_as_a_sender_but_not_as_an_earlier_one_of_its_name() {
+    let mut cluster = Cluster::with(&[("till", "publish:shop"), ("bill", "consume:shop")]);
+    let as_till = |it: &Cluster| {
+        it.keys.master.keys_of_sender(&it.roster, ("till", &it.keys.root), &mut fill).unwrap()
+    };
+    let before = seal(&cluster.keys("till"), "shop").unwrap();
+    cluster.rotate();
+
+    let keys = as_till(&cluster).unwrap();
+    let after = seal(&keys, "shop").unwrap();
+
+    assert_eq!(sender(&keys, &before), Some("till".into()));
+    assert_eq!(sender(&cluster.keys("bill"), &after), Some("till".into()));
+    assert_eq!(Some(after.head().key_id), cluster.keys("till").sealing_key());
+    assert_eq!(seal(&keys, "other"), Err(SealError::NoKey));
+    cluster.change(|all| _ = all.remove("till"));
+    assert!(as_till(&cluster).is_none());
+    cluster.change(|all| all.extend([member("till", "publish:shop")]));
+    assert_eq!(sender(&as_till(&cluster).unwrap(), &before), None);
+}

@@ -22,7 +22,10 @@ use swarmmq_protocol::{
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Identity, KeyringError, Rotation, Trust};
 use swarmmq_tls::Name;
 
-use super::{groups, listed, no_such_principal};
+use super::{
+    groups, listed, no_such_principal,
+    schedules::{name_schedules, report_resealing},
+};
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
     keyrings,
@@ -306,12 +309,29 @@ impl Edit {
         if !change.rotated().is_empty() {
             self.follow_rotation(client, &change, &mut result, &mut lines).await;
         }
+        lines.extend(report_resealing(&change.resealing, &mut result));
+        if let Some(heading) = self.schedules_heading() {
+            lines.extend(name_schedules(&change.resealing, self.name(), heading, &mut result));
+        }
         if as_json {
             print(&result)
         } else {
             lines.into_iter().for_each(print_line)
         }
         Ok(())
+    }
+
+    /// Why the operator should look at the schedules of the principal.
+    fn schedules_heading(&self) -> Option<String> {
+        match self {
+            Self::Rotate(name, Some(_), overlap) if overlap.is_zero() => Some(format!(
+                "these go on as {name}; if its keyring was stolen, the thief may have set them:"
+            )),
+            Self::Remove(name) => Some(format!(
+                "these tick no more; remove them, or a new principal named {name} would resume them:"
+            )),
+            _ => None,
+        }
     }
 
     fn abandon(&self, failure: Failure) -> Failure {

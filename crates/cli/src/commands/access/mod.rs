@@ -3,6 +3,7 @@
 mod change;
 mod groups;
 mod replace_master_key;
+mod schedules;
 mod upgrade;
 
 use std::{path::PathBuf, time::Duration};

@@ -21,7 +21,10 @@ use swarmmq_protocol::{
 use swarmmq_seal::{ClientCertificate, ClientKeyring, Identity, RosterError, Rotation};
 use zeroize::Zeroizing;
 
-use super::change::{await_confirmations, unfit};
+use super::{
+    change::{await_confirmations, unfit},
+    schedules::name_schedules,
+};
 use crate::support::{
     consent::Consent,
     discover::{CONNECT_TIME_MAX, Target},
@@ -167,6 +170,10 @@ impl ReplaceArgs {
         });
         let mut lines = self.summary(key_file, &last);
         lines.extend(await_confirmations(&client, &last, &mut result).await);
+        if self.stolen {
+            let heading = "these go on, and the thief may have set them, under any name:".into();
+            lines.extend(name_schedules(&last.resealing, None, heading, &mut result));
+        }
         client.close().await;
         if as_json {
             print(&result);
