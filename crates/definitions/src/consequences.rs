@@ -5,7 +5,7 @@ use swarmmq_admin::{group::counted, settings::Setting};
 use crate::{
     cluster_settings::deletion,
     state::State,
-    step::{AccessAction, AddressAction, GroupAction, Step},
+    step::{AccessAction, AddressAction, GroupAction, ScheduleAction, Step},
 };
 
 /// The consequences of `steps` for a cluster in `state`, in the words of a question for consent.
@@ -21,7 +21,8 @@ pub fn consequences(steps: &[Step], state: &State, discard: bool) -> Vec<String>
     }
     let groups = count(|step| matches!(step, Step::Group(_, _, GroupAction::Remove)));
     let principals = count(|step| matches!(step, Step::Access(_, AccessAction::Remove)));
-    for (removed, noun) in [(groups, "group"), (principals, "principal")] {
+    let schedules = count(|step| matches!(step, Step::Schedule(_, _, ScheduleAction::Remove)));
+    for (removed, noun) in [(groups, "group"), (schedules, "schedule"), (principals, "principal")] {
         if removed > 0 {
             all.push(format!("remove {}", counted(removed as u64, noun)));
         }

@@ -188,5 +188,6 @@ fn rank(step: &Step) -> Rank {
             Rank::ChangedWildcards(wildcard.as_str().len())
         }
         Step::Setting(_) | Step::Address(..) | Step::Access(..) => Rank::SettingsAndNewAddresses,
+        Step::KeepRecords(..) | Step::Schedule(..) => unreachable!("they are planned afterwards"),
     }
 }

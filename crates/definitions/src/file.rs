@@ -7,8 +7,12 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use swarmmq_admin::{own_settings::SettingNames, rate::Rate};
+use swarmmq_protocol::id::Address;
 
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    schedule_table::ScheduleDefinition,
+};
 
 /// The first and the last line of an export in TOML, whose beginning is valid by itself.
 const FIRST_LINE: &str =
@@ -47,11 +51,15 @@ pub(crate) struct AddressDefinition {
     pub(crate) order: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) shards: Option<u32>,
-    /// The options of `address set`, without their dashes.
+    #[serde(rename = "keep-records", skip_serializing_if = "Option::is_none")]
+    pub(crate) keep_records: Option<Scalar>,
+    /// The other options of `address set`, without their dashes.
     #[serde(flatten)]
     pub(crate) settings: BTreeMap<String, Scalar>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) groups: BTreeMap<String, GroupDefinition>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) schedules: BTreeMap<String, ScheduleDefinition>,
     /// Groups that end with their consumers. No file defines them.
     #[serde(skip)]
     pub(crate) temporary: BTreeSet<String>,
@@ -180,6 +188,22 @@ impl Definitions {
     /// Whether it defines a principal.
     pub fn has_principals(&self) -> bool {
         !self.principals.is_empty()
+    }
+
+    /// Whether it has a schedule or a time for records, which need data format 4.
+    pub fn has_jobs(&self) -> bool {
+        self.addresses.values().any(AddressDefinition::has_jobs)
+    }
+
+    /// Whether it has a table for this schedule.
+    pub fn has_schedule(&self, address: &Address, name: &str) -> bool {
+        self.addresses.get(address.as_str()).is_some_and(|it| it.schedules.contains_key(name))
+    }
+}
+
+impl AddressDefinition {
+    pub(crate) fn has_jobs(&self) -> bool {
+        self.keep_records.is_some() || !self.schedules.is_empty()
     }
 }
 

@@ -1,4 +1,5 @@
-//! Addresses, groups, principals and settings as a file, and the plan that gives them to a cluster.
+//! Addresses, groups, schedules, principals and settings as a file, and the plan that gives them to
+//! a cluster.
 //!
 //! [`Definitions`] of a file and the [`State`] of a cluster go in, and a [`Plan`] comes out. Each
 //! of its steps is an ordinary command. Planning takes a time that is proportional to the number of
@@ -14,11 +15,13 @@ mod differences;
 mod error;
 mod file;
 mod groups;
+mod jobs;
 mod limits;
 mod options;
 mod plan;
 mod principals;
 mod pruning;
+mod schedule_table;
 mod stages;
 mod state;
 mod step;
@@ -33,8 +36,9 @@ pub use self::{
     file::{Definitions, Syntax},
     options::Options,
     plan::{Plan, addresses_to_read},
+    schedule_table::Template,
     stages::{Chain, stages},
-    state::State,
-    step::{AccessAction, AddressAction, GroupAction, Start, Step},
+    state::{PresentSchedule, State},
+    step::{AccessAction, AddressAction, GroupAction, ScheduleAction, ScheduleChange, Start, Step},
     wildcards::wildcards_above,
 };

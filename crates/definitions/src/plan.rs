@@ -10,7 +10,7 @@ use crate::{
     differences,
     error::{Result, parse_address},
     file::{Definitions, Sides},
-    limits,
+    jobs, limits,
     options::Options,
     pruning,
     state::State,
@@ -31,13 +31,14 @@ impl Plan {
     /// Plans the steps from `state`, which has the [`addresses_to_read`], to what `file` defines.
     pub fn new(file: &Definitions, state: &State, options: Options<'_>) -> Result<Self> {
         let present = &state.tables;
-        let prune = || pruning::steps(file, present.clone(), &state.listed, options);
+        let prune = || pruning::steps(file, state, options);
         let mut plan = if options.prune {
             Self { steps: prune()?, not_in_file: Vec::new() }
         } else {
             let wanted = &complete(Sides { wanted: file, present });
-            let steps = differences::steps(Sides { wanted, present }, options)?;
+            let mut steps = differences::steps(Sides { wanted, present }, options)?;
             limits::check(Sides { wanted, present }, &steps)?;
+            steps.extend(jobs::steps(file, state)?);
             let not_in_file = only_in(prune()?, &steps);
             Self { steps, not_in_file }
         };

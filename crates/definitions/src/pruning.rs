@@ -7,25 +7,25 @@ use crate::{
     differences,
     error::{Result, parse_address, parse_group},
     file::{AddressDefinition, Definitions, GroupDefinition, Sides},
-    limits,
+    jobs, limits,
     options::Options,
     principals,
+    state::State,
     step::{AccessAction, AddressAction, GroupAction, Step},
     wildcards::{groups_above, wildcards_above},
 };
 
 /// The plan that also removes what has no table. Groups of wildcards end first, so that no new
 /// address inherits them. Other groups end last, when new ones have got the backlog.
-///
-/// * `listed`: all addresses, also those that `present` lacks.
 pub(crate) fn steps(
     wanted: &Definitions,
-    mut present: Definitions,
-    listed: &[Address],
+    state: &State,
     options: Options<'_>,
 ) -> Result<Vec<Step>> {
+    let mut present = state.tables.clone();
     let wanted = &with_all_tables(Sides { wanted, present: &present })?;
-    let removals = removals(Sides { wanted, present: &present }, listed)?;
+    let removals = removals(Sides { wanted, present: &present }, &state.listed)?;
+    let for_jobs = [jobs::steps(wanted, state)?, jobs::removals(wanted, state)].concat();
     let is_of_wildcard = |step: &Step| step.address().is_some_and(Address::is_wildcard);
     let (mut steps, last): (Vec<Step>, Vec<Step>) = removals.into_iter().partition(is_of_wildcard);
     for step in &steps {
@@ -42,6 +42,7 @@ pub(crate) fn steps(
     if options.prune {
         limits::check(Sides { wanted, present }, &steps)?;
     }
+    steps.extend(for_jobs);
     steps.extend(last);
     Ok(steps)
 }

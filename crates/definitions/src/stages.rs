@@ -1,13 +1,14 @@
 //! Which steps of a plan can run at the same time.
 //!
 //! A step that concerns one address depends only on earlier steps for that address and its dead
-//! letters. Settings, wildcards and principals concern many, so their steps run alone.
+//! letters, and one for a schedule on those for that schedule. Settings, wildcards and principals
+//! concern many, so their steps run alone.
 
 use std::collections::BTreeMap;
 
 use swarmmq_protocol::id::Address;
 
-use crate::step::{AddressAction, GroupAction, Step};
+use crate::step::{AddressAction, GroupAction, ScheduleAction, Step};
 
 /// Steps that run one after the other.
 pub type Chain<'a> = Vec<&'a Step>;
@@ -19,6 +20,9 @@ enum Kind {
     CreateAddress,
     SetAddress,
     CreateOrSetGroup,
+    KeepRecords,
+    ChangeSchedule,
+    RemoveSchedule,
     RemoveGroup,
     RemoveAddress,
 }
@@ -32,6 +36,9 @@ fn kind(step: &Step) -> Kind {
         Step::Address(..) => Kind::SetAddress,
         Step::Group(_, _, GroupAction::Remove) => Kind::RemoveGroup,
         Step::Group(..) => Kind::CreateOrSetGroup,
+        Step::KeepRecords(..) => Kind::KeepRecords,
+        Step::Schedule(_, _, ScheduleAction::Remove) => Kind::RemoveSchedule,
+        Step::Schedule(..) => Kind::ChangeSchedule,
     }
 }
 
@@ -46,7 +53,8 @@ fn chains(stage: &[Step]) -> Vec<Chain<'_>> {
     let mut places = BTreeMap::new();
     for step in stage {
         let base = step.address().filter(|address| !address.is_wildcard()).map(Address::base);
-        let place = *places.entry(base).or_insert(chains.len());
+        let schedule = if let Step::Schedule(_, name, _) = step { Some(name) } else { None };
+        let place = *places.entry((base, schedule)).or_insert(chains.len());
         if place == chains.len() {
             chains.push(Chain::new());
         }

@@ -1,11 +1,15 @@
 //! What a cluster has, collected from its responses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use swarmmq_admin::{
     access::PrincipalInfo,
     address::{AddressInfo, GroupInfo, Settings},
     group::Lifetime,
+    job::ScheduleRules,
     own_settings::SettingNames,
     settings::Setting,
     trial::SettingView,
@@ -19,6 +23,8 @@ use swarmmq_protocol::{
 use crate::{
     address_settings::options,
     file::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition, Scalar},
+    jobs::takes_jobs,
+    schedule_table::{ScheduleDefinition, Template},
 };
 
 /// Settings that dead letters do not have of their own.
@@ -34,6 +40,23 @@ pub struct State {
     pub(crate) own_settings: Option<BTreeMap<Address, SettingNames>>,
     /// The end of the latest pause of each group that has had one.
     pauses: BTreeMap<(Address, GroupName), WallTime>,
+    /// The addresses that keep records, with their times.
+    pub(crate) kept: BTreeMap<Address, Duration>,
+    /// By address and name.
+    pub(crate) schedules: BTreeMap<(Address, String), PresentSchedule>,
+}
+
+/// A schedule that the cluster keeps.
+#[derive(Clone, Debug)]
+pub struct PresentSchedule {
+    /// When it ticks.
+    pub rules: ScheduleRules,
+    /// Whether a command has paused it. The revocation of its sender does not count.
+    pub is_paused: bool,
+    /// The principal that its ticks come from.
+    pub sender: String,
+    /// `None`: it was not read, or the principal cannot read it.
+    pub template: Option<Template>,
 }
 
 impl State {
@@ -46,7 +69,7 @@ impl State {
         listed: Vec<Address>,
         own_settings: Option<BTreeMap<Address, SettingNames>>,
     ) -> Self {
-        Self { tables: Definitions::default(), listed, own_settings, pauses: BTreeMap::new() }
+        Self { listed, own_settings, ..Self::default() }
     }
 
     /// Adds an address or a wildcard, with its groups.
@@ -63,6 +86,21 @@ impl State {
     /// The groups that are paused at `now`.
     pub fn paused_at(&self, now: WallTime) -> impl Iterator<Item = &(Address, GroupName)> {
         self.pauses.iter().filter(move |(_, until)| now < **until).map(|(name, _)| name)
+    }
+
+    /// Adds the time for which an address keeps records.
+    pub fn add_kept_records(&mut self, address: Address, time: Duration) {
+        self.kept.insert(address, time);
+    }
+
+    /// Adds a schedule that the cluster keeps. One that a process holds is no definition.
+    pub fn add_schedule(&mut self, address: Address, name: String, schedule: PresentSchedule) {
+        self.schedules.insert((address, name), schedule);
+    }
+
+    /// Whether it has a schedule.
+    pub fn has_schedules(&self) -> bool {
+        !self.schedules.is_empty()
     }
 
     /// Adds a principal.
@@ -107,6 +145,17 @@ impl State {
     /// cluster.
     pub fn into_export(self) -> Definitions {
         let mut all = self.tables;
+        for (address, time) in self.kept.into_iter().filter(|(address, _)| takes_jobs(address)) {
+            if let Some(table) = all.addresses.get_mut(address.as_str()) {
+                table.keep_records = Some(format_duration(time).into());
+            }
+        }
+        for ((address, name), it) in self.schedules {
+            if let Some(table) = all.addresses.get_mut(address.as_str()) {
+                let defined = ScheduleDefinition::of(&it.rules, it.is_paused, it.template.as_ref());
+                table.schedules.insert(name, defined);
+            }
+        }
         if let Some(settings) = &mut all.settings {
             settings.retain(|name, _| all.changed_defaults.contains_key(name));
         }

@@ -6,18 +6,23 @@ use swarmmq_admin::{
     access::Quota,
     address::Settings,
     group::{ControlChange, Lifetime},
+    job::ScheduleRules,
     own_settings::SettingNames,
     settings::Setting,
 };
 use swarmmq_protocol::{
     frame::StartAt,
     id::{Address, GroupName},
+    limits::CATCH_UP,
     order::Order,
     principal::PrincipalName,
     time::format_duration,
 };
 
-use crate::address_settings::{names, options};
+use crate::{
+    address_settings::{names, options},
+    schedule_table::{DEFAULT_ZONE, Template},
+};
 
 /// One change. It is displayed as the command that a person would type for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +33,10 @@ pub enum Step {
     Address(Address, AddressAction),
     /// `group`.
     Group(Address, GroupName, GroupAction),
+    /// `address set --keep-records`.
+    KeepRecords(Address, Duration),
+    /// `schedule`, for the one with this name.
+    Schedule(Address, String, ScheduleAction),
     /// `access`.
     Access(PrincipalName, AccessAction),
 }
@@ -89,6 +98,32 @@ pub struct Start {
     pub at: StartAt,
 }
 
+/// What happens to a schedule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScheduleAction {
+    /// `schedule add`. Its command is displayed without the message, because plans get into logs.
+    Set(Box<ScheduleChange>),
+    /// `schedule pause`.
+    Pause,
+    /// `schedule resume`.
+    Resume,
+    /// `schedule rm`.
+    Remove,
+}
+
+/// A schedule that is new, or differs from the one with its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScheduleChange {
+    /// When it ticks.
+    pub rules: ScheduleRules,
+    /// What it stores.
+    pub template: Template,
+    /// Its sender so far. `None`: it is new.
+    pub sender: Option<String>,
+    /// It is new, and is not to tick.
+    pub begins_paused: bool,
+}
+
 /// What happens to a principal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessAction {
@@ -144,7 +179,10 @@ impl Step {
     /// The address or wildcard that it is about.
     pub(crate) fn address(&self) -> Option<&Address> {
         match self {
-            Self::Address(address, _) | Self::Group(address, ..) => Some(address),
+            Self::Address(address, _)
+            | Self::Group(address, ..)
+            | Self::KeepRecords(address, _)
+            | Self::Schedule(address, ..) => Some(address),
             Self::Setting(_) | Self::Access(..) => None,
         }
     }
@@ -159,6 +197,18 @@ impl Step {
             Self::Address(address, action) => ("address", vec![address.to_string()], action.verb()),
             Self::Group(address, group, action) => {
                 ("group", vec![address.to_string(), group.to_string()], action.verb())
+            }
+            Self::KeepRecords(address, time) => {
+                let options = vec![format!("--keep-records={}", format_duration(*time))];
+                ("address", vec![address.to_string()], Verb { verb: "set", options })
+            }
+            Self::Schedule(address, name, action @ ScheduleAction::Set(_)) => {
+                let names = vec![name.clone(), address.to_string(), "...".to_owned()];
+                ("schedule", names, action.verb())
+            }
+            Self::Schedule(address, name, action) => {
+                let options = vec![format!("--address={address}")];
+                ("schedule", vec![name.clone()], Verb { options, ..action.verb() })
             }
             Self::Access(name, action) => ("access", vec![name.to_string()], action.verb()),
         };
@@ -260,6 +310,26 @@ impl GroupAction {
                 options.extend(change.key_limit.map(|limit| format!("--per-key={limit}")));
                 Verb { verb: "set", options }
             }
+            Self::Remove => Verb::alone("rm"),
+        }
+    }
+}
+
+impl ScheduleAction {
+    fn verb(&self) -> Verb {
+        match self {
+            Self::Set(change) => {
+                let ScheduleRules { expression, zone, catch_up, skips_overlap } = &change.rules;
+                let mut options = vec!["--cron".to_owned(), expression.clone()];
+                options.extend((zone != DEFAULT_ZONE).then(|| format!("--time-zone={zone}")));
+                if *catch_up != CATCH_UP {
+                    options.push(format!("--catch-up={}", format_duration(*catch_up)));
+                }
+                options.extend(skips_overlap.then(|| "--skip-overlap".to_owned()));
+                Verb { verb: "add", options }
+            }
+            Self::Pause => Verb::alone("pause"),
+            Self::Resume => Verb::alone("resume"),
             Self::Remove => Verb::alone("rm"),
         }
     }

@@ -1,10 +1,11 @@
-//! `export` and `apply`: addresses, groups, principals and settings as a file.
+//! `export` and `apply`: addresses, groups, schedules, principals and settings as a file.
 //!
 //! A plan is a list of ordinary commands. So each change has the checks of its command, and an
 //! interrupted `apply` is completed by another one. All run over one connection, but for changes
 //! of the roster, which share a second one with the master key.
 
 mod execution;
+pub(crate) mod jobs;
 mod state;
 
 use std::{
@@ -20,6 +21,7 @@ use serde_json::json;
 use swarmmq_client::SwarmMq;
 use swarmmq_definitions::{AccessAction, Definitions, Options, Plan, Step, Syntax, consequences};
 
+use self::jobs::Messages;
 use crate::support::{
     addresses::messages,
     consent::{Consent, Discard},
@@ -33,6 +35,14 @@ use crate::support::{
 /// Limit of a file, in bytes: about 670 for each of 100,000 addresses.
 const FILE_BYTES_MAX: usize = 64 << 20;
 
+/// Arguments of `export`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ExportArgs {
+    /// Also print the messages of schedules, decrypted: bodies, keys, headers and options
+    #[arg(long)]
+    bodies: bool,
+}
+
 /// Arguments of `apply`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ApplyArgs {
@@ -45,7 +55,7 @@ pub(crate) struct ApplyArgs {
     /// Like --dry-run, but end with exit code 1 if the plan has a change
     #[arg(long)]
     check: bool,
-    /// Also remove the addresses, groups and principals that the file does not name
+    /// Also remove the addresses, groups, schedules and principals that the file does not name
     #[arg(long)]
     prune: bool,
     /// Directory for the keyrings of new principals
@@ -67,6 +77,8 @@ struct Proposal {
     counts: BTreeMap<String, u64>,
     /// What a changed setting would delete, by its command.
     losses: BTreeMap<String, String>,
+    /// What the command of a schedule does not show, by that command.
+    remarks: BTreeMap<String, String>,
     /// What the steps do that needs a yes, in words.
     consequences: Vec<String>,
 }
@@ -87,6 +99,7 @@ impl Proposal {
                 "not_in_file": not_in_file,
                 "messages": removed,
                 "discards": Vec::from_iter(self.losses.values()),
+                "remarks": self.remarks,
             }));
         }
         print_line(format!("plan: {}", self.changes()));
@@ -94,7 +107,10 @@ impl Proposal {
             print_line(match (self.counts.get(&command), self.losses.get(&command)) {
                 (Some(count), _) => format!("  {command}  # removes {}", messages(*count)),
                 (None, Some(loss)) => format!("  {command}  # needs --discard to {loss}"),
-                (None, None) => format!("  {command}"),
+                (None, None) => match self.remarks.get(&command) {
+                    Some(remark) => format!("  {command}  # {remark}"),
+                    None => format!("  {command}"),
+                },
             });
         }
         if !not_in_file.is_empty() {
@@ -105,10 +121,17 @@ impl Proposal {
 }
 
 /// Runs `export`.
-pub(crate) async fn export(target: &Target, as_json: bool) -> Outcomes<u8> {
-    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await?;
-    let all = state::whole(&client).await?.into_export();
+pub(crate) async fn export(args: &ExportArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
+    let client = connect(target, args.bodies).await?;
+    let opened = if args.bodies { Messages::All } else { Messages::None };
+    let state = state::whole(&client, opened).await?;
     client.close().await;
+    if state.has_schedules() && !args.bodies {
+        note(
+            "this lacks the messages of schedules, which another cluster needs: --bodies prints them",
+        );
+    }
+    let all = state.into_export();
     if !all.has_settings() {
         note("this has only the addresses that you see: settings and principals need admin:*");
     }
@@ -130,7 +153,7 @@ pub(crate) async fn run(
     run_step: impl AsyncFn(&Step, &StepContext) -> Outcomes<()>,
 ) -> Outcomes<u8> {
     let file = read(args).map_err(unchanged)?;
-    let client = target.connect_to_administrate(CONNECT_TIME_MAX).await.map_err(unchanged)?;
+    let mut client = connect(target, file.has_jobs()).await.map_err(unchanged)?;
     let proposal = propose(args, &client, &file).await.map_err(unchanged)?;
     proposal.print(as_json);
     let steps = &proposal.plan.steps;
@@ -153,6 +176,11 @@ pub(crate) async fn run(
         false => None,
     };
     confirm(args, &proposal).await?;
+    let is_for_jobs = |step: &Step| matches!(step, Step::KeepRecords(..) | Step::Schedule(..));
+    if !file.has_jobs() && steps.iter().any(is_for_jobs) {
+        client.close().await;
+        client = connect(target, true).await.map_err(unchanged)?;
+    }
     if let Some(directory) = &args.keyrings {
         // Otherwise a principal would exist without its keyring.
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(|error| {
@@ -171,6 +199,15 @@ pub(crate) async fn run(
         false => print_line(format!("made {}", proposal.changes())),
     }
     Ok(0)
+}
+
+/// * `for_jobs`: it must find the shards of schedules and records. A connection for administration
+///   cannot, but a node accepts one beyond its limit.
+async fn connect(target: &Target, for_jobs: bool) -> Outcomes<SwarmMq> {
+    match for_jobs {
+        true => target.connect(CONNECT_TIME_MAX).await,
+        false => target.connect_to_administrate(CONNECT_TIME_MAX).await,
+    }
 }
 
 fn unchanged(failure: Failure) -> Failure {
@@ -206,6 +243,10 @@ async fn propose(args: &ApplyArgs, client: &SwarmMq, file: &Definitions) -> Outc
     let mut plan = Plan::new(file, &state, options).map_err(file_failure)?;
     let counts = state::count_removals(client, &mut plan.steps).await?;
     state::count_removals(client, &mut plan.not_in_file).await?;
+    jobs::keep_foreign(client, &mut plan.steps).await?;
+    jobs::keep_foreign(client, &mut plan.not_in_file).await?;
+    jobs::check(client, &plan.steps).await?;
+    let remarks = jobs::remarks(client, &plan.steps).await?;
     refuse_existing_keyrings(&plan.steps)?;
     let mut consequences = consequences(&plan.steps, &state, args.discard);
     if !counts.is_empty() {
@@ -213,7 +254,7 @@ async fn propose(args: &ApplyArgs, client: &SwarmMq, file: &Definitions) -> Outc
         consequences.push(format!("remove {removed} and all that arrive until then"));
     }
     let losses = state::find_losses(client, &plan.steps).await?;
-    Ok(Proposal { plan, counts, losses, consequences })
+    Ok(Proposal { plan, counts, losses, remarks, consequences })
 }
 
 fn refuse_existing_keyrings(steps: &[Step]) -> Outcomes<()> {

@@ -8,6 +8,7 @@ use swarmmq_client::{AdminRequest, AdminResponse, Code, SwarmMq};
 use swarmmq_definitions::{AddressAction, Definitions, State, Step, addresses_to_read};
 use swarmmq_protocol::{id::Address, limits::ADDRESS_PAGE_MAX};
 
+use super::jobs::{self, Messages};
 use crate::support::{
     address_change::losses,
     addresses::{SoFar, address, count, dead_letter_count, info},
@@ -20,11 +21,12 @@ use crate::support::{
 };
 
 /// Everything that the principal administers or sees.
-pub(super) async fn whole(client: &SwarmMq) -> Outcomes<State> {
+pub(super) async fn whole(client: &SwarmMq, opened: Messages<'_>) -> Outcomes<State> {
     let listed = list(client).await?;
     note_metadata(client, &listed).await?;
     let mut state = State::default();
     add_addresses(client, &mut state, listed).await?;
+    jobs::add(client, &mut state, opened).await?;
     for (address, group) in state.paused_at(parse::now()) {
         note(format!("warning: group {group} of {address} is paused, which a file does not say"));
     }
@@ -59,6 +61,7 @@ pub(super) async fn for_file(client: &SwarmMq, file: &Definitions) -> Outcomes<S
     let needed = addresses_to_read(file, &listed).map_err(file_failure)?;
     let mut state = State::new(listed, own_settings::below(client, &address(">")?).await?);
     add_addresses(client, &mut state, needed).await?;
+    jobs::add(client, &mut state, Messages::Of(file)).await?;
     add_access_and_settings(client, &mut state, file).await?;
     Ok(state)
 }
@@ -177,7 +180,7 @@ async fn count_removed(client: &SwarmMq, removal: &Step) -> Outcomes<u64> {
             let request = AdminRequest::AddressRemove { address: address.clone(), dry_run: true };
             Ok(count(client, request).await? + dead_letter_count(client, address).await?)
         }
-        Step::Setting(_) | Step::Access(..) => Ok(0),
+        Step::Setting(_) | Step::Access(..) | Step::KeepRecords(..) | Step::Schedule(..) => Ok(0),
     }
 }
 
