@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use swarmmq_admin::address::Settings;
+use swarmmq_admin::{address::Settings, job::AddressJobs};
 use swarmmq_protocol::{
     envelope::Batch,
     id::{Address, GroupName, ShardId},
@@ -311,6 +311,32 @@ impl RestorePoint<'_> {
     pub fn size(&self) -> (u64, u64) {
         let queues = self.images.iter().flat_map(|image| image.data().queues.values());
         queues.fold((0, 0), |(count, bytes), queue| (count + queue.count(), bytes + queue.bytes))
+    }
+
+    /// The same with follow-ups, callbacks, results, steps and templates.
+    pub fn size_with_jobs(&self) -> (u64, u64) {
+        let live = self.images.iter().flat_map(|image| image.data().live_segments().values());
+        live.fold((0, 0), |(count, bytes), live| (count + live.messages, bytes + live.bytes))
+    }
+
+    /// What the shards kept for the jobs of `address`, beside their messages.
+    pub fn jobs(&self, address: &Address) -> AddressJobs {
+        let parts = self.images.iter().map(|image| image.data().jobs.count(address));
+        parts.fold(AddressJobs::default(), |all, part| AddressJobs {
+            keep_s: all.keep_s.max(part.keep_s),
+            records: all.records + part.records,
+            begun: all.begun + part.begun,
+            in_batches: all.in_batches + part.in_batches,
+            successors: all.successors + part.successors,
+            incoming: all.incoming + part.incoming,
+            schedules: all.schedules + part.schedules,
+        })
+    }
+
+    /// Number of the schedules for which the cluster sent ticks.
+    pub fn ticking_schedules(&self) -> u64 {
+        let all = self.images.iter().flat_map(|it| it.data().jobs.tables.schedules.after(None));
+        all.filter(|(_, it)| it.name.is_some() && !it.is_paused).count() as u64
     }
 
     /// What all messages and their keys take of the index of a node, in bytes.

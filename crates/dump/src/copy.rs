@@ -67,6 +67,7 @@ pub(crate) fn delivery_of(record: &Record, now: WallTime) -> DeliveryOptions {
         due: record.due,
         ttl: until_expiry.or(record.ttl),
         priority: record.priority,
+        job: record.job,
         ..DeliveryOptions::default()
     }
 }

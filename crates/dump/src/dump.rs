@@ -5,13 +5,15 @@
 
 use std::io::{self, Write};
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use swarmmq_admin::transfer::{GivenUp, InventoryItem, InventoryPage, InventoryQuery};
 use swarmmq_client::{
-    Address, AddressInfo, Code, Due, Error, GroupName, Lifetime, Offset, Seen, ShardId, SwarmMq,
-    WallTime,
+    Address, AddressInfo, Code, Due, Error, GroupName, JobOptions, Lifetime, Offset, Seen, ShardId,
+    SwarmMq, WallTime,
 };
 use swarmmq_operate::{
     failure::{Failure, Outcomes},
+    jobs::beside_messages,
     notes::note,
     progress::Progress,
 };
@@ -23,6 +25,8 @@ use crate::record::Record;
 const UNOPENED_NAMED_MAX: u64 = 10;
 /// Times in a row that one message may be listed without a content.
 const MISSES_MAX: u32 = 8;
+/// Addresses whose jobs are counted at once. A node takes 256 requests of one connection.
+const COUNTED_AT_ONCE: usize = 128;
 
 /// What a dump has written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,6 +67,19 @@ pub async fn select(client: &SwarmMq, named: &[Address]) -> Outcomes<Vec<Address
     all.sort();
     all.dedup();
     Ok(all)
+}
+
+/// What a dump would leave out, in words, for each of `addresses` that has more than messages.
+pub async fn left_out(client: &SwarmMq, addresses: &[Address]) -> Outcomes<Vec<String>> {
+    let describe = async |address: &Address| match client.address_jobs(address.as_str()).await {
+        Ok(jobs) => Ok(beside_messages(&jobs).map(|words| format!("{address}: {words}"))),
+        // The dump itself is refused then, and says what it needs.
+        Err(Error::Failed { code: Code::Version | Code::NotAllowed, .. }) => Ok(None),
+        Err(error) => Err(error),
+    };
+    let found = stream::iter(addresses).map(describe).buffered(COUNTED_AT_ONCE);
+    let found: Vec<Option<String>> = found.try_collect().await?;
+    Ok(found.into_iter().flatten().collect())
 }
 
 /// Writes the messages and dead letters of `addresses` to `out`.
@@ -227,6 +244,7 @@ fn record_of(
         // A shard adds a millisecond to the time that it is given, so that nothing comes early.
         due: item.listed.due_at.map(|at| Due::At(WallTime(at.0.saturating_sub(1)))),
         expires_at: item.expires_at,
+        job: JobOptions { is_unique: false, ..seen.delivery.job.for_copy() },
         given_up,
         ..Record::default()
     };

@@ -13,8 +13,14 @@ use serde::{
 };
 use serde_json::value::RawValue;
 use swarmmq_admin::transfer::{GivenUp, REASON_BYTES_MAX};
-use swarmmq_client::{Address, Due, GroupName, Order, Priority, WallTime, parse_rfc3339, rfc3339};
-use swarmmq_protocol::limits::{KEY_BYTES_MAX, USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX};
+use swarmmq_client::{
+    Address, DeliveryOptions, Due, GroupName, JobOptions, Order, Priority, WallTime, parse_rfc3339,
+    rfc3339,
+};
+use swarmmq_protocol::{
+    job::keep_seconds,
+    limits::{KEY_BYTES_MAX, USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX},
+};
 
 /// A message with its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,6 +49,8 @@ pub struct Record {
     pub expires_at: Option<WallTime>,
     /// Its time to live from the load. It is never written.
     pub ttl: Option<Duration>,
+    /// Its own time to keep, attempts and back-off. A line has none of the other options.
+    pub job: JobOptions,
     /// The groups that still need it.
     pub groups: Vec<GroupName>,
     /// The groups that do not.
@@ -71,6 +79,14 @@ struct Line<Body> {
     due_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempts_max: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backoff_ms: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backoff_max_ms: Option<u32>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     groups: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -133,6 +149,7 @@ impl Record {
         let binary_key = self.key.as_ref().filter(|_| key_text.is_none());
         let body_text = str::from_utf8(&self.body).ok();
         let names = |groups: &[GroupName]| groups.iter().map(ToString::to_string).collect();
+        let given = |number: u32| (number > 0).then_some(number);
         let line = Line {
             address: self.address.as_ref().map(ToString::to_string),
             order: self.order.map(|order| order.text().to_owned()),
@@ -142,6 +159,10 @@ impl Record {
             priority: (self.priority != Priority::Normal).then(|| self.priority.text().to_owned()),
             due_at: self.due_at().map(rfc3339),
             expires_at: self.expires_at.map(rfc3339),
+            keep_ms: given(self.job.keep_s).map(|seconds| u64::from(seconds) * 1000),
+            attempts_max: given(self.job.attempts_max),
+            backoff_ms: given(self.job.backoff_first_ms),
+            backoff_max_ms: given(self.job.backoff_max_ms),
             groups: names(&self.groups),
             settled_by: names(&self.settled_by),
             dead_letter: self.given_up.as_ref().map(|given_up| DeadLetter {
@@ -205,12 +226,21 @@ impl Record {
             due,
             expires_at: time("expires_at", line.expires_at)?,
             ttl: line.ttl_ms.map(Duration::from_millis),
+            job: JobOptions {
+                keep_s: line.keep_ms.map(Duration::from_millis).map_or(0, keep_seconds),
+                attempts_max: line.attempts_max.unwrap_or_default(),
+                backoff_first_ms: line.backoff_ms.unwrap_or_default(),
+                backoff_max_ms: line.backoff_max_ms.unwrap_or_default(),
+                ..JobOptions::NONE
+            },
             groups: line.groups.iter().map(|name| group(name)).collect::<Result<_, _>>()?,
             settled_by: line.settled_by.iter().map(|name| group(name)).collect::<Result<_, _>>()?,
             given_up: line.dead_letter.map(DeadLetter::decode).transpose()?,
         };
         record.check_content()?;
         record.check_state()?;
+        let options = DeliveryOptions { job: record.job, ..DeliveryOptions::default() };
+        options.check(Order::None).map_err(|error| error.to_string())?;
         Ok(record)
     }
 
@@ -383,6 +413,7 @@ mod tests {
     fn a_line_is_written_as_it_was_read() {
         for line in [
             r#"{"body":""}"#,
+            r#"{"keep_ms":60000,"attempts_max":3,"backoff_ms":5,"backoff_max_ms":70,"body":"x"}"#,
             r#"{"key_base64":"/w==","headers":{"z":"1","a":{"base64":"/w=="}},"body_base64":"AP8="}"#,
             r#"{"address":"a.b","order":"key","id":"i","sender":"s","published_at":"2026-01-31T12:00:00.001Z","priority":"low","due_at":"2026-02-01T00:00:00.000Z","expires_at":"2026-02-02T00:00:00.000Z","groups":["g"],"key":"k","body":"ä\n"}"#,
             r#"{"settled_by":["g"],"dead_letter":{"group":"g","reason":"why","attempts":3},"body":"x"}"#,
@@ -413,6 +444,7 @@ mod tests {
         for (line, expected) in [
             ("hello", "no JSON object"),
             ("{}", "no body"),
+            (r#"{"body":"x","attempts_max":1001}"#, "at most 1000 attempts"),
             (r#"{"body":"x"#, "EOF while parsing a string (column 10)"),
             (r#"{"body":"x","prio":1}"#, "unknown field `prio` (column"),
             (r#"{"body":"x","body_base64":"eA=="}"#, "both body and body_base64"),

@@ -44,7 +44,7 @@ pub fn warn_of_memory(point: &RestorePoint<'_>, config: &Path) -> Outcomes<()> {
 
 /// The new cluster for `point`. Nodes need a token to join it.
 pub fn plan(point: &RestorePoint<'_>) -> RestorePlan {
-    let ((messages, bytes), backup) = (point.size(), &point.manifest);
+    let ((messages, bytes), backup) = (point.size_with_jobs(), &point.manifest);
     RestorePlan {
         origin: backup.cluster_id(),
         format: point.format(),
@@ -73,7 +73,7 @@ pub async fn into_node(
             "warning: the cluster admits exactly the keyrings of the time of the backup, also revoked ones: {names}\n  next: with root's keyring of that time, `swarmmq access disable NAME`"
         ));
     }
-    let (progress, total, mut done) = (Progress::start(), point.size().1, 0);
+    let (progress, total, mut done) = (Progress::start(), point.size_with_jobs().1, 0);
     let written = point.write_log(disk.new_log(), keep_principals, now(), |batch| {
         done += batch.writes.iter().map(|write| write.length() as u64).sum::<u64>();
         progress.show(done, total, || format!("{} restored", size(done)));

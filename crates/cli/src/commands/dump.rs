@@ -10,13 +10,16 @@ use std::{
 use clap::Args;
 use serde_json::json;
 use swarmmq_client::{Address, SwarmMq};
-use swarmmq_dump::dump::{Dumped, dump, select};
+use swarmmq_dump::dump::{Dumped, dump, left_out, select};
 
 use crate::support::{
     discover::{CONNECT_TIME_MAX, Target},
     output::{Failure, Outcomes, counted, note, print, print_line},
     signals,
 };
+
+/// Addresses that a refusal names with what they have beside their messages.
+const NAMED_MAX: usize = 20;
 
 /// Options of `dump`.
 #[derive(Args, Debug)]
@@ -27,12 +30,17 @@ pub(crate) struct DumpArgs {
     /// A new file, which appears when the dump is complete [default: standard output]
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Dump although the addresses have records, steps, batches, follow-ups or schedules, which no
+    /// dump carries
+    #[arg(long)]
+    messages_only: bool,
 }
 
 /// Runs `dump`.
 pub(crate) async fn run(args: &DumpArgs, target: &Target, as_json: bool) -> Outcomes<u8> {
     let client = target.connect(CONNECT_TIME_MAX).await?;
     let addresses = select(&client, &args.addresses).await?;
+    check_jobs(&client, &addresses, args.messages_only).await?;
     let path = args.output.as_deref().filter(|path| *path != Path::new("-"));
     let dumped = match path {
         Some(path) => to_file(&client, &addresses, path).await?,
@@ -60,6 +68,26 @@ pub(crate) async fn run(args: &DumpArgs, target: &Target, as_json: bool) -> Outc
         Some(_) => print_line(summary),
     }
     Ok(0)
+}
+
+/// Names what the dump leaves out, and fails unless the user wants `messages_only`.
+async fn check_jobs(client: &SwarmMq, addresses: &[Address], messages_only: bool) -> Outcomes<()> {
+    let mut lines = left_out(client, addresses).await?;
+    if lines.is_empty() {
+        return Ok(());
+    }
+    if lines.len() > NAMED_MAX {
+        let others = lines.split_off(NAMED_MAX).len();
+        lines.push(format!("and such things at {others} more of the addresses"));
+    }
+    let list = lines.join("\n  ");
+    if messages_only {
+        note(format!("warning: the dump leaves out:\n  {list}"));
+        return Ok(());
+    }
+    let message = format!("nothing was written, because a dump would leave out:\n  {list}");
+    let hint = "add --messages-only to dump without them; a backup has all of it, and `swarmmq export --bodies` has the schedules";
+    Err(Failure::new(1, "would_discard", message, hint))
 }
 
 async fn to_file(client: &SwarmMq, addresses: &[Address], path: &Path) -> Outcomes<Dumped> {

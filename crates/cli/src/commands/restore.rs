@@ -22,10 +22,12 @@ use swarmmq_client::{
     Address, AdminRequest, AdminResponse, Code, Error, GroupName, Message, MessageState, Order,
     ProducerOptions, Receipt, SwarmMq, WallTime,
 };
+use swarmmq_operate::jobs::beside_messages;
 use swarmmq_protocol::{
     delivery::{DeliveryOptions, Due},
     envelope::Batch,
     id::MessageId,
+    job::JobOptions,
     limits::DEDUP_WINDOW,
     limits::PLAINTEXT_BYTES_DEFAULT,
     time::format_duration,
@@ -179,6 +181,14 @@ async fn restore_all(
     (result["messages"], result["bytes"]) = (messages.into(), bytes.into());
     result["addresses"] =
         addresses.iter().map(|(address, count)| (address.as_str(), *count)).collect();
+    let schedules = point.ticking_schedules();
+    result["schedules"] = schedules.into();
+    if schedules > 0 {
+        note(format!(
+            "the restored cluster ticks for {}, and makes up for the ticks within their catch-up times",
+            counted(schedules, "schedule")
+        ));
+    }
     let plan = plan(&point);
     match &args.config {
         Some(config) if args.dry_run => {
@@ -364,12 +374,14 @@ impl Source<'_> {
                 let is_settled = groups.clone().map(|(_, it)| it).min() == Some(true);
                 counts.settled += u64::from(is_settled);
                 if !(is_settled && self.omits_settled) {
-                    // Its time to live stays behind: the operator wants the message back.
-                    let due = payload.due_at.map(Due::At);
+                    // Its time to live stays behind: the operator wants the message back. The name
+                    // of a copy must keep a second one out also while it runs, so it is not unique.
+                    let job = sealed.first().options().job.for_copy();
                     let options = DeliveryOptions {
-                        due,
+                        due: payload.due_at.map(Due::At),
                         ttl: None,
                         priority: payload.priority,
+                        job: JobOptions { is_unique: false, ..job },
                         ..Default::default()
                     };
                     counts.largest_bytes = counts.largest_bytes.max(plaintext_bytes(&opened));
@@ -547,6 +559,7 @@ async fn restore_address(
         warn_of_other_groups(name, &readers);
     }
     warn_of_dead_letters(point, address);
+    warn_of_jobs(point, address, is_in_use);
     if args.dry_run {
         return Ok(counts);
     }
@@ -657,6 +670,24 @@ fn warn_of_dead_letters(point: &RestorePoint<'_>, address: &Address) {
     if let Some(dead) = address.dead_letter().filter(|dead| is_removal && dead != address) {
         note(format!(
             "if {address} had dead letters, this leaves them out; `--before-deletion --address {dead}` restores them"
+        ));
+    }
+}
+
+/// A copy is a new message, so what belongs to the original stays behind.
+fn warn_of_jobs(point: &RestorePoint<'_>, address: &Address, is_in_use: bool) {
+    let jobs = point.jobs(&address.base());
+    if let Some(left) = beside_messages(&jobs) {
+        note(format!(
+            "warning: this restores only messages, and not what {} had beside them: {left}\n  next: only a restore of the cluster has those; `swarmmq apply` can set schedules again",
+            address.base()
+        ));
+    }
+    if jobs.keep_s > 0 && !is_in_use {
+        let time = format_duration(std::time::Duration::from_secs(jobs.keep_s.into()));
+        note(format!(
+            "warning: {} kept records for {time}, and the new address does not\n  next: `swarmmq address set --keep-records {time}`, for the messages that come later",
+            address.base()
         ));
     }
 }
