@@ -44,7 +44,10 @@ pub fn prepare_cluster(
     catalog.backup_at = WallTime(0);
     catalog.followed_until.take_if(|until| *until == NOTHING_SAVED);
     let Members { rebuild_after, replicas, uses_planner, .. } = catalog.members;
-    catalog.members = Members { rebuild_after, replicas, uses_planner, ..Members::default() };
+    // A data shard can have been copied after an upgrade that the catalog does not have.
+    let format = shards.iter().map(|it| it.state.format).fold(catalog.members.format, u8::max);
+    catalog.members =
+        Members { rebuild_after, replicas, uses_planner, format, ..Members::default() };
     // The new cluster begins with all shards.
     catalog.founders.clear();
     catalog.access.tickets.clear();
