@@ -123,8 +123,7 @@ impl Leader {
             let pause = if fired == Ok(None) { DISK_PAUSE } else { RETRY_PAUSE };
             self.jobs.resting.insert(key, (at, now + pause));
             cx.timers.set_by(Timer::Jobs, now + pause);
-            // A refusal is one that `status` reports: a full address, disk or memory, or a sender
-            // that was revoked.
+            // A refusal is one that `status` reports: a full address, disk or memory.
             if let Ok(Some(event)) = fired {
                 self.propose_all(cx, index, &[event.into()]);
             }
@@ -157,10 +156,12 @@ impl Leader {
             return Ok(event(None, false, now));
         }
         // A node that has just started may not know of a revocation yet.
-        if cx.shards.is_learning()
-            || rights::is_revoked(cx.shards.catalog(), schedule.sender.as_ref(), &key.0)
-        {
+        if cx.shards.is_learning() {
             return Err(Code::NotAllowed);
+        }
+        // As in any pause, its ticks are left out. They do not come when the sender returns.
+        if rights::is_revoked(cx.shards.catalog(), schedule.sender.as_ref(), &key.0) {
+            return Ok(event(None, false, tick_after(&timetable(&schedule.rules)?, now)?));
         }
         let Some(template) = read(cx, index, &template, work)? else { return Ok(None) };
         let ttl = template.batch.first().options().ttl.unwrap_or(Duration::MAX);
