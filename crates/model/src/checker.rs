@@ -26,6 +26,7 @@ pub struct Violation {
     /// What could not be explained: `delivery`, `settlement`, `order`, `progress`, `dead letters`,
     /// `name`, `count`, `expiry`, `pause`, `group`, `rate`, `limit per key`, `priorities`,
     /// `turns of keys`, `turns of retries` or `reply`. `history`: the checker cannot use its input.
+    /// [`jobs`](crate::jobs) has rules of its own.
     pub rule: &'static str,
     /// One line for people.
     pub what: String,

@@ -4,12 +4,14 @@
 //! `shares` adds which of several messages is next.
 //! A driver records a [`History`] of what clients and operators requested and were told, in the
 //! simulator or beside real processes. [`check`] accepts it if the specification can explain it.
+//! [`jobs`] has the rules of follow-ups, records, batches and schedules, with a history of its own.
 //! This crate shares no code with the product (docs/design/promises.md).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod checker;
 pub mod history;
+pub mod jobs;
 pub mod queue;
 mod search;
 mod shares;

@@ -151,6 +151,8 @@ pub struct LeaderTerm {
 pub struct History {
     /// What the clients of a run with verbs observed.
     pub observed: crate::checker::model::Observed,
+    /// What a run with jobs has done, once it has ended.
+    pub jobs: Option<JobTotals>,
     /// Publishes by message id.
     pub sent: BTreeMap<MessageId, Sent>,
     /// Existing groups, in the order of their creation.
@@ -183,6 +185,17 @@ pub struct Violation {
     pub checker: &'static str,
     /// Description of what it found.
     pub what: String,
+}
+
+/// What a run with jobs has done.
+#[derive(Clone, Debug, Default)]
+pub struct JobTotals {
+    /// Messages that were handed in, and ticks.
+    pub messages: u64,
+    /// Deliveries to handlers.
+    pub attempts: u64,
+    /// How often it reached each situation that it looks for.
+    pub situations: Vec<(&'static str, u64)>,
 }
 
 impl History {

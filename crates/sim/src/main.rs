@@ -17,6 +17,7 @@ use swarmmq_sim::{
     plan::{
         Fault, Plan,
         directions::{Directions, LINK_SETS},
+        jobs::Feature,
         verbs::Verb,
     },
     run::{
@@ -29,6 +30,7 @@ use swarmmq_sim::{
 const USAGE: &str = "\
 usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [--trace]
        sim --verbs [--seeds N] [--seed S] [--with VERB] [--without VERBS] [--bug NAME] [--trace]
+       sim --job-features [--seeds N] [--seed S] [--leave-out FEATURES] [--bug NAME] [--trace]
        sim --survival|--verdicts [--seeds N] [--seed S] [--bug NAME] [--trace]
        sim --scenario WORDS [--trace]
        sim --planted WORDS
@@ -43,6 +45,8 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
   --standard   only the standard mix, for comparable speeds: 5 nodes, 16 shards, 50 messages a second, faults on
   --busy       only a calm network with producers and consumers, for counting instructions
   --verbs      only the short runs that the reference model checks
+  --job-features  only the short runs with follow-ups, records, steps, batches, schedules and restores
+  --leave-out F   switch off these of their features, separated by commas
   --survival   only the runs that try out what `status` and `node ok-to-stop` say
   --verdicts   only the comparison of trials with what their values do; a seed has eight
   --with V     only the seeds that have this verb
@@ -62,7 +66,7 @@ usage: sim [--seeds N] [--seed S] [--jobs J] [--bug NAME] [--standard|--busy] [-
 /// Number of runs with verbs from which every situation must have been reached.
 const SITUATIONS_FROM: u64 = 500;
 
-/// The same for runs that try out `status`.
+/// The same for runs with jobs, and for those that try out `status`.
 const CLAIMS_FROM: u64 = 100;
 
 /// Parsed command line.
@@ -84,6 +88,8 @@ struct Options {
     verbs: Option<Vec<Verb>>,
     /// A verb that each of those runs must have.
     with: Option<Verb>,
+    /// Features that no run with jobs has.
+    left_out: Vec<Feature>,
     /// Size of a cluster to measure; nothing else runs then.
     nodes: Option<usize>,
     /// A check that replaces all others.
@@ -161,6 +167,11 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--verbs" => _ = it.verbs.get_or_insert(Verb::ALL.to_vec()),
             "--with" => it.with = Some(verb(&word()?)?),
             "--without" => it.verbs = Some(without(&word()?)?),
+            "--job-features" => it.only = Some(with_jobs),
+            "--leave-out" => {
+                it.left_out = word()?.split(',').map(feature).collect::<Result<_, _>>()?;
+                it.only = Some(with_jobs);
+            }
             "--survival" => it.only = Some(survival),
             "--verdicts" => it.only = Some(trials),
             "--standard" => it.standard = true,
@@ -217,6 +228,11 @@ fn sized(nodes: usize, options: &Options) -> ExitCode {
 fn verb(name: &str) -> Result<Verb, String> {
     let found = Verb::ALL.iter().copied().find(|verb| format!("{verb:?}") == name);
     found.ok_or_else(|| format!("no verb {name:?}; there are {:?}", Verb::ALL))
+}
+
+fn feature(name: &str) -> Result<Feature, String> {
+    let found = Feature::all().into_iter().find(|feature| format!("{feature:?}") == name);
+    found.ok_or_else(|| format!("no feature {name:?}; there are {:?}", Feature::all()))
 }
 
 /// All verbs but those in `names`.
@@ -437,6 +453,45 @@ fn with_verbs(verbs: &[Verb], count: u64, options: &Options, score: &mut Score) 
                 "  {situation}: {}",
                 if runs > 0 { format!("{runs} runs") } else { "NEVER".into() }
             );
+            score.verdict(runs > 0);
+        }
+    }
+}
+
+/// Runs seeds with jobs. Each situation must occur.
+fn with_jobs(options: &Options, score: &mut Score) {
+    let mut allowed = Feature::all();
+    allowed.retain(|feature| !options.left_out.contains(feature));
+    let bugs = options.bug.map_or(Bugs::NONE, Bugs::only);
+    let plan = |seed| Plan::with_job_features(seed, bugs, &allowed);
+    let began = Instant::now();
+    let before = processor_time(began);
+    let outcomes =
+        spread(options.count, options.jobs, |n| run(plan(options.first + n), options.trace));
+    let mut situations: BTreeMap<&str, u64> = BTreeMap::new();
+    for outcome in &outcomes {
+        score.verdict(outcome.violations.is_empty());
+        for (situation, times) in &outcome.situations {
+            *situations.entry(situation).or_default() += u64::from(*times > 0);
+        }
+        outcome.lines.iter().filter(|_| options.trace).for_each(|line| println!("{line}"));
+        if !outcome.violations.is_empty() {
+            let Plan { seed, hosts, shards, faults, jobs, .. } = plan(outcome.seed);
+            let again = format!("--job-features --seed {seed}");
+            report(&format!("seed {seed} with jobs"), &again, outcome, options.trace);
+            println!("  {} nodes, {shards} shards, {jobs:?}\n  faults: {faults:?}", hosts.len());
+        }
+    }
+    println!(
+        "{} runs with jobs: {} messages and {} attempts in {:.1} s of one core",
+        options.count,
+        outcomes.iter().map(|outcome| outcome.sent).sum::<u64>(),
+        outcomes.iter().map(|outcome| outcome.delivered).sum::<u64>(),
+        (processor_time(began) - before).as_secs_f64()
+    );
+    for (situation, runs) in situations.into_iter().filter(|_| !options.single) {
+        println!("  {situation}: {runs} runs");
+        if options.count >= CLAIMS_FROM && options.left_out.is_empty() {
             score.verdict(runs > 0);
         }
     }

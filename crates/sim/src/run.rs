@@ -101,7 +101,11 @@ fn finish(mut swarm: Swarm) -> Outcome {
         .count();
     let elections = history.leader_terms.iter();
     let elections = elections.map(|((shard, _), term)| (shard.0, Duration::from_nanos(term.at)));
-    let (publishes, jobs) = history.observed.totals();
+    let (mut publishes, mut jobs) = history.observed.totals();
+    if swarm.plan.jobs.is_some() {
+        let totals = history.jobs.clone().unwrap_or_default();
+        (publishes, jobs, tried) = (totals.messages, totals.attempts, Some(totals.situations));
+    }
     Outcome {
         seed,
         situations: tried
@@ -189,6 +193,7 @@ mod tests {
     use swarmmq_engine::node::bug::Bugs;
 
     use super::*;
+    use crate::plan::jobs::Feature;
 
     /// Clusters are slow without optimization. `cargo x sim` runs them, and repeats some.
     fn one_node(seed: u64, bugs: Bugs) -> Plan {
@@ -205,6 +210,37 @@ mod tests {
         assert_ne!(first.trace_hash, other.trace_hash);
         assert!(other.seconds >= 60.0 && other.sent >= 1000);
         assert!(other.delivered > 2 * other.stored, "two groups get everything");
+    }
+
+    /// The first run of one node without faults that has exactly these features.
+    fn calm_jobs(features: &[Feature], bugs: Bugs) -> Outcome {
+        let mut plans = (1..).map(|seed| Plan::with_job_features(seed, bugs, features));
+        let fits = |plan: &Plan| {
+            let has_all = plan.jobs.as_ref().is_some_and(|it| it.features.len() == features.len());
+            has_all && plan.hosts.len() == 1 && plan.faults.is_empty()
+        };
+        run(plans.find(fits).expect("there are seeds without end"), false)
+    }
+
+    /// Found bug: it had the first data format, and refused every request about jobs.
+    #[test]
+    fn a_restored_cluster_finishes_its_jobs() {
+        let outcome = calm_jobs(&[Feature::Restore, Feature::Batches], Bugs::NONE);
+        assert_eq!(outcome.violations, []);
+        assert!(outcome.delivered > 0);
+    }
+
+    /// Found bug: they all came when the sender was enabled again.
+    #[test]
+    fn the_ticks_of_a_disabled_sender_are_left_out() {
+        let outcome = calm_jobs(&[Feature::Schedules, Feature::Disable], Bugs::NONE);
+        assert_eq!(outcome.violations, []);
+    }
+
+    #[test]
+    fn a_planted_bug_of_jobs_is_found() {
+        let outcome = calm_jobs(&[Feature::Fail], Bugs::only(Bug::RecordDeadAsSucceeded));
+        assert_eq!(outcome.violations.first().map(|it| it.checker), Some("model"));
     }
 
     #[test]

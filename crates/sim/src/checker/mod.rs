@@ -148,7 +148,7 @@ pub fn check_all(plan: &Plan, history: &History) -> Vec<Violation> {
         violations.extend(history.observed.check(plan).into_iter().take(SHOWN_MAX));
         return violations;
     }
-    if plan.checks_survival {
+    if plan.checks_survival || plan.jobs.is_some() {
         return violations;
     }
     let case = Case::new(plan, history);

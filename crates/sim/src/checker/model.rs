@@ -122,6 +122,7 @@ impl Observed {
                     (administrator.listed, administrator.refused_moves);
                 self.read = administrator.read;
             }
+            Actor::Jobs(_) => unreachable!("a run with jobs has a ledger instead"),
             Actor::Puller(puller) => {
                 self.repeated_pulls += puller.repetitions;
                 self.pulls.extend(puller.into_operations(self.idle_at));

@@ -8,6 +8,7 @@
 pub mod actor;
 mod connection;
 pub mod consumer;
+pub mod jobs;
 pub mod operator;
 pub mod producer;
 
@@ -400,6 +401,10 @@ impl Client {
         };
         let sessions = match &mut self.role {
             Role::Actor(Actor::Worker(worker)) => vec![&mut worker.session],
+            Role::Actor(Actor::Jobs(process)) => {
+                process.hang_up(now, &mut gateway.out);
+                return gateway.out.split();
+            }
             Role::Consumer(consumer) => consumer.sessions().collect(),
             Role::Actor(_) | Role::Producer(_) | Role::Operator(_) => return BytesMut::new(),
         };

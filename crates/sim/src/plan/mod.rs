@@ -3,6 +3,7 @@
 
 pub mod directions;
 mod fault;
+pub mod jobs;
 pub mod verbs;
 
 use std::time::Duration;
@@ -157,6 +158,8 @@ pub struct Plan {
     pub quiet: Vec<(u64, u64)>,
     /// Verbs of a run that the reference model checks. Such a run has its own clients.
     pub mix: Option<verbs::Mix>,
+    /// Features of a run with jobs, which has its own clients too.
+    pub jobs: Option<jobs::Mix>,
     /// Whether the run tries out what `status` says. It draws its own faults then.
     pub checks_survival: bool,
 }
@@ -228,6 +231,7 @@ impl Plan {
             hosts,
             quiet: draw_quiet(&mut rng),
             mix: None,
+            jobs: None,
             checks_survival: false,
         }
     }

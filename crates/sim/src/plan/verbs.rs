@@ -210,7 +210,7 @@ pub(crate) const MEMORY_BYTES: u64 = 96 << 10;
 pub(crate) const OWN_MEMORY_BYTES: u64 = MEMORY_BYTES / 6;
 
 /// The faults of these runs, and for how many seconds each can act after everything is repaired.
-const FAULTS: &[(Fault, u64)] = &[
+pub(super) const FAULTS: &[(Fault, u64)] = &[
     (Fault::Crash, 0),
     (Fault::GracefulRestart, 2),
     (Fault::CrashLeader, 0),
@@ -226,7 +226,7 @@ const FAULTS: &[(Fault, u64)] = &[
     (Fault::Wipe, 4),
 ];
 /// Time in which the cluster and its clients recover from the last fault.
-const RECOVERY_TIME: u64 = 5 * SECOND;
+pub(super) const RECOVERY_TIME: u64 = 5 * SECOND;
 
 /// Formats of a pretended next release. It differs only in that it can have an address called
 /// [`NEXT_FORMAT_ADDRESS`](swarmmq_catalog::event::NEXT_FORMAT_ADDRESS).

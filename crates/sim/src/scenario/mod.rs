@@ -14,7 +14,7 @@ use swarmmq_engine::node::bug::{Bug, Bugs};
 use crate::{
     clock::SECOND,
     history::Violation,
-    plan::{CHAOS_TIME_MAX, Fault, Plan, verbs::Verb},
+    plan::{CHAOS_TIME_MAX, Fault, Plan, jobs::Feature, verbs::Verb},
     run::{Outcome, run},
 };
 
@@ -390,6 +390,14 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         Bug::AckWithoutLease | Bug::ConfirmAcksOfOthers => {
             Plan::with_verbs(seed, Bugs::NONE, &LEASE_VERBS)
         }
+        Bug::CompleteWithoutLease
+        | Bug::TakeRelayedTwice
+        | Bug::RecordDeadAsSucceeded
+        | Bug::ForgetStepsAtRetry
+        | Bug::OverlookAddedJobs
+        | Bug::StoreTickTwice
+        | Bug::RunSuccessorAtOnce
+        | Bug::IgnoreOwnAttempts => Plan::with_job_features(seed, Bugs::NONE, &Feature::all()),
         // Short runs find these sooner.
         Bug::AcceptGaps | Bug::TakeBatchForCopy => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         // The faults of the promises get the random verbs of any seed, and no help.

@@ -26,6 +26,9 @@ use crate::{
     rng::{Rng, Stream},
 };
 
+/// Id of every simulated cluster.
+pub(crate) const CLUSTER: ClusterId = ClusterId(0x5157_4d51);
+
 /// Free bytes below which a node refuses publishes.
 pub(super) const RESERVE_BYTES: u64 = 1 << 20;
 
@@ -133,7 +136,7 @@ impl Host {
     pub(super) fn new(plan: &Plan, keys: &ClusterKeys, index: usize) -> Self {
         let planned = plan.hosts[index];
         let config = Config {
-            cluster: ClusterId(0x5157_4d51),
+            cluster: CLUSTER,
             node: node_id(index),
             incarnation: index as u64 + 1,
             boot: 0,

@@ -4,7 +4,8 @@
 //! Only the event queue moves time. `host` runs a node, `process` ends and starts its process,
 //! `network` carries the bytes of clients, `links` carries packets between nodes. `apps` contains
 //! the applications that use the client sessions, `faults` breaks things, `node_checks` and
-//! `monitor` check invariants during the run. `verbs` directs the runs for the reference model.
+//! `monitor` check invariants during the run. `verbs` and `jobs` direct the runs for the reference
+//! model.
 
 mod apps;
 mod claims;
@@ -13,6 +14,7 @@ mod faults;
 pub mod gauge;
 pub mod greed;
 mod host;
+mod jobs;
 pub mod journals;
 mod links;
 pub mod mask;
@@ -41,6 +43,7 @@ use swarmmq_replica::wire::{handshake::PeerHello, packet::Packet};
 use swarmmq_seal::{ClusterKeys, Keys, Opener};
 use swarmmq_session::{consumer::DeliveryId, reconnect::Attempt};
 
+pub(crate) use self::host::CLUSTER;
 use self::{
     host::{Arrival, Decided, Host},
     journals::{Compared, Journals},
@@ -226,7 +229,7 @@ enum Phase {
     Restart {
         since: u64,
     },
-    /// The whole of a run with verbs, which has stages of its own.
+    /// The whole of a run with verbs or with jobs, which has stages of its own.
     Verbs,
     /// A checker drives the run.
     Scripted,
@@ -300,6 +303,7 @@ pub struct Swarm {
     /// Links to cut; such a run has no other faults and its own clients.
     pub mask: Option<Mask>,
     director: Option<Box<Director>>,
+    job_director: Option<Box<jobs::Director>>,
     greed: Option<Box<greed::Greed>>,
     /// By client and lane: the slow connection that has its messages, and when they arrive.
     slow_lanes: BTreeMap<(usize, swarmmq_protocol::id::LaneName), (u64, u64)>,
@@ -365,6 +369,7 @@ impl Swarm {
             holds_dead_letters: plan.redrives(),
             mask: None,
             director: None,
+            job_director: None,
             greed: None,
             slow_lanes: BTreeMap::new(),
             wrong_starts: Vec::new(),
@@ -397,9 +402,11 @@ impl Swarm {
         let (name, value) = ("cluster.rebuild_after".to_owned(), "10s".to_owned());
         let rebuilds = self.plan.rebuilds.then_some(AdminRequest::SettingSet { name, value });
         let for_verbs = self.plan.mix.clone().map(|mix| self.direct(mix)).unwrap_or_default();
+        let for_jobs = self.plan.jobs.clone().map(|mix| self.direct_jobs(mix)).unwrap_or_default();
         let addresses = self.plan.addresses_to_create();
         let addresses = addresses.iter().map(create);
-        addresses.chain(rebuilds).chain(for_verbs).chain(self.planned_settings()).collect()
+        let requests = addresses.chain(rebuilds).chain(for_verbs).chain(for_jobs);
+        requests.chain(self.planned_settings()).collect()
     }
 
     /// Runs until the last phase ends, or until a violation makes that impossible.
@@ -568,6 +575,7 @@ impl Swarm {
                     self.phase = Phase::Over;
                 }
             }
+            Phase::Verbs if self.plan.jobs.is_some() => return self.step_jobs(),
             Phase::Verbs => return self.step_verbs(),
             Phase::Scripted => return,
             Phase::Over => {}

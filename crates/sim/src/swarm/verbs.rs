@@ -515,7 +515,7 @@ impl Swarm {
         }
     }
 
-    fn owned_producer(&mut self, keys: &Keys, to: Vec<Address>) -> ProducerProcess {
+    pub(super) fn owned_producer(&mut self, keys: &Keys, to: Vec<Address>) -> ProducerProcess {
         let mut entropy: [u8; 56] = self.entropy.bytes();
         let producer = ProducerId(u128::from_be_bytes(self.entropy.bytes()));
         entropy[..16]
@@ -533,7 +533,7 @@ impl Swarm {
     }
 
     /// Starts a process as the client with this index. Returns the one that it replaces.
-    fn start_actor(
+    pub(super) fn start_actor(
         &mut self,
         index: usize,
         actor: Actor,

@@ -22,7 +22,7 @@ use swarmmq_protocol::{
 use swarmmq_session::producer_connections::Via;
 
 use self::{administrator::Administrator, publisher::Publisher, puller::Puller, worker::Worker};
-use crate::clock::virtual_time;
+use crate::{client::jobs::Process, clock::virtual_time};
 
 /// Time in which a healthy cluster and its clients react to anything.
 pub const REACTION_TIME: Duration = Duration::from_millis(300);
@@ -38,6 +38,8 @@ pub enum Actor {
     Puller(Box<Puller>),
     /// Does what operators do to addresses, groups and dead letters.
     Administrator(Box<Administrator>),
+    /// Has any part in a run with jobs.
+    Jobs(Process),
 }
 
 impl Actor {
@@ -45,6 +47,7 @@ impl Actor {
         match self {
             Self::Publisher(publisher) => publisher.opened(&ready.welcome, out),
             Self::Worker(worker) => worker.session.connected(now, ready.features),
+            Self::Jobs(process) => process.opened(now, ready, out),
             Self::Puller(_) | Self::Administrator(_) => {}
         }
     }
@@ -55,6 +58,7 @@ impl Actor {
             Self::Worker(worker) => worker.session.disconnected(),
             Self::Puller(puller) => puller.disconnected(),
             Self::Administrator(administrator) => administrator.disconnected(),
+            Self::Jobs(process) => process.disconnected(),
         }
     }
 
@@ -64,6 +68,7 @@ impl Actor {
             Self::Worker(worker) => worker.frame(now, request, frame),
             Self::Puller(puller) => puller.frame(now, request, frame),
             Self::Administrator(administrator) => administrator.frame(now, frame),
+            Self::Jobs(process) => process.frame(now, request, frame),
         }
     }
 
@@ -71,6 +76,7 @@ impl Actor {
         match self {
             Self::Publisher(publisher) => publisher.pump(now, is_open, out),
             Self::Worker(worker) => worker.pump(now, is_open, out),
+            Self::Jobs(process) => process.pump(now, is_open, out),
             Self::Administrator(administrator) if is_open => administrator.pump(now, out),
             Self::Puller(puller) if is_open => puller.pump(now, out),
             Self::Puller(_) | Self::Administrator(_) => {}
@@ -81,6 +87,7 @@ impl Actor {
         match self {
             Self::Publisher(publisher) => publisher.next_wake(now),
             Self::Worker(worker) => worker.next_wake(is_open),
+            Self::Jobs(process) => process.next_wake(now, is_open),
             Self::Puller(puller) => puller.next_wake().filter(|_| is_open),
             Self::Administrator(administrator) => administrator.next_wake().filter(|_| is_open),
         }
