@@ -250,6 +250,8 @@ def test_a_failed_header_fails_the_body_and_calls_its_errback_once(
     worker(concurrency=2)
     body = task("reporting").on_error(task("on_error"))
     result = chord([task("fail", "first"), task("echo", 1), task("fail", "second")], body)()
+    with pytest.raises(KeyError):
+        result.get(30, interval=60)
     with pytest.raises(ChordError, match=r"Dependency .* raised KeyError\('first'\)"):
         app.AsyncResult(result.id).get(30)
     assert reported().startswith("ChordError: Dependency")

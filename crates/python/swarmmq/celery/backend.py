@@ -128,6 +128,7 @@ class Backend(KeyValueStoreBackend):
         with closing(Watch(self._store(), pending)) as watch:
             changes = watch.read()
             while True:
+                count = len(pending)
                 for key, value in changes:
                     meta = self.decode_result(value)
                     if on_message:
@@ -135,12 +136,13 @@ class Backend(KeyValueStoreBackend):
                     if meta["status"] in states.READY_STATES:
                         watch.drop(key)
                         yield pending.pop(key), meta
-                if not pending:
-                    return
-                if time.monotonic() >= next_interval:
+                # Also at an end: Celery then raises the error of a parent, and not `ChordError`.
+                if len(pending) < count or time.monotonic() >= next_interval:
                     if on_interval:
                         on_interval()
                     next_interval = time.monotonic() + interval
+                if not pending:
+                    return
                 if time.monotonic() >= end:
                     raise TimeoutError("The operation timed out.")
                 changes = watch.wait(min(end, next_interval) - time.monotonic())
