@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn a_planted_bug_of_jobs_is_found() {
-        let outcome = calm_jobs(&[Feature::Fail], Bugs::only(Bug::RecordDeadAsSucceeded));
+        let outcome =
+            calm_jobs(&[Feature::Fail, Feature::Steps], Bugs::only(Bug::ForgetStepsAtRetry));
         assert_eq!(outcome.violations.first().map(|it| it.checker), Some("model"));
     }
 

@@ -136,6 +136,8 @@ pub struct Job {
     pub cancels: Vec<Request>,
     /// The requests to redrive one of its dead letters.
     pub redrives: Vec<Request>,
+    /// Whether one of its dead letters may have been deleted. It must keep its record then.
+    pub may_be_purged: bool,
 }
 
 /// How an attempt fails.

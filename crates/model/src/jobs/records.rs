@@ -124,11 +124,12 @@ fn wrong_steps(facts: &Facts<'_>, reading: &Reading) -> Option<&'static str> {
         writes.iter().any(|(of, it)| of == step && it.is_possible_by(reading.during.end))
     };
     let mut stored = writes.iter().filter(|(_, it)| it.is_done_before(reading.during.start));
+    let job = &facts.history.jobs[reading.job];
     match reading.state {
         _ if !reading.steps.iter().all(is_written) => Some("no attempt has stored a step"),
         State::Succeeded if !reading.steps.is_empty() => Some("its steps have stayed"),
-        // A cancellation deletes its dead letter.
-        State::Dead if !facts.history.jobs[reading.job].cancels.is_empty() => None,
+        // They go with its dead letter, which a cancellation deletes too.
+        State::Dead if job.may_be_purged || !job.cancels.is_empty() => None,
         State::Open | State::Dead if stored.any(|(step, _)| !reading.steps.contains(step)) => {
             Some("a stored step is lost")
         }

@@ -46,7 +46,14 @@ impl Story {
     }
 
     fn add(self, origin: Origin, options: Options) -> Self {
-        let job = Job { address: 0, origin, options, cancels: Vec::new(), redrives: Vec::new() };
+        let job = Job {
+            address: 0,
+            origin,
+            options,
+            cancels: Vec::new(),
+            redrives: Vec::new(),
+            may_be_purged: false,
+        };
         self.with(|it| it.jobs.push(job))
     }
 

@@ -54,7 +54,7 @@ pub enum Feature {
     Timing,
     /// The operator cancels jobs, also running ones.
     Cancel,
-    /// The operator redrives dead letters.
+    /// The operator redrives or deletes dead letters.
     Redrive,
     /// A worker process dies, and another starts.
     WorkerCrash,

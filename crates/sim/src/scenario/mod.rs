@@ -397,7 +397,12 @@ pub fn plan_for_bug(bug: Bug, seed: u64) -> Plan {
         | Bug::OverlookAddedJobs
         | Bug::StoreTickTwice
         | Bug::RunSuccessorAtOnce
-        | Bug::IgnoreOwnAttempts => Plan::with_job_features(seed, Bugs::NONE, &Feature::all()),
+        | Bug::IgnoreOwnAttempts => {
+            // A backup replays its entries without the bug, so any restore would differ.
+            let mut features = Feature::all();
+            features.retain(|it| *it != Feature::Restore);
+            Plan::with_job_features(seed, Bugs::NONE, &features)
+        }
         // Short runs find these sooner.
         Bug::AcceptGaps | Bug::TakeBatchForCopy => Plan::with_verbs(seed, Bugs::NONE, Verb::ALL),
         // The faults of the promises get the random verbs of any seed, and no help.

@@ -97,7 +97,14 @@ impl Ledger {
     }
 
     pub(super) fn add_job(&mut self, address: usize, origin: Origin, options: Options) -> JobId {
-        let job = Job { address, origin, options, cancels: Vec::new(), redrives: Vec::new() };
+        let job = Job {
+            address,
+            origin,
+            options,
+            cancels: Vec::new(),
+            redrives: Vec::new(),
+            may_be_purged: false,
+        };
         self.history.jobs.push(job);
         self.history.jobs.len() - 1
     }

@@ -96,7 +96,7 @@ async fn interfere(app: App) {
             continue;
         }
         if record.state == State::Dead && app.uses(Feature::Redrive, 800) {
-            redrive(&app, (job, group), (shard, accepted_as)).await;
+            clear_letter(&app, (job, group), (shard, accepted_as)).await;
         } else if known.options.keeps_record && app.uses(Feature::Cancel, 400) {
             let (id, address) = (app.ledger().ids[&job], app.address(known.address));
             let verb = JobVerb::Cancel(MessageRef { id, address, shard, accepted_as });
@@ -112,7 +112,12 @@ async fn interfere(app: App) {
     }
 }
 
-async fn redrive(app: &App, (job, group): (JobId, usize), (shard, accepted_as): (ShardId, Offset)) {
+/// Redrives a dead letter, or deletes it. Only its record tells then that the job is dead.
+async fn clear_letter(
+    app: &App,
+    (job, group): (JobId, usize),
+    (shard, accepted_as): (ShardId, Offset),
+) {
     let address = app.address(app.ledger().history.jobs[job].address);
     let (filter, from_offset) = (DeadLetterFilter::default().group(group_name(group)), Offset(0));
     let list = DeadLetterRequest::List { address: address.clone(), shard, filter, from_offset };
@@ -120,6 +125,12 @@ async fn redrive(app: &App, (job, group): (JobId, usize), (shard, accepted_as): 
     let Ok(Some(AdminResponse::DeadLetters(page))) = listed else { return };
     let Some(letter) = page.letters.iter().find(|it| it.origin == accepted_as) else { return };
     let offsets = vec![letter.offset];
+    if app.ledger().history.jobs[job].options.keeps_record && app.chance(400) {
+        app.ledger().history.jobs[job].may_be_purged = true;
+        let purge = DeadLetterRequest::Purge { address, shard, offsets };
+        app.admin(AdminRequest::DeadLetters(purge)).await;
+        return;
+    }
     let redrive = DeadLetterRequest::Redrive { address, shard, to_group: None, offsets };
     app.ledger().history.jobs[job].redrives.push(Request::open(app.now()));
     let request = app.admin(AdminRequest::DeadLetters(redrive)).await.request;
