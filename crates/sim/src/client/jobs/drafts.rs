@@ -79,7 +79,8 @@ impl App {
         let options = Options {
             keeps_record,
             attempts_max,
-            pause: Duration::from_millis(backoff_ms.into()),
+            // Each pause varies by 20 %.
+            pause: Duration::from_millis(backoff_ms.into()) * 4 / 5,
             delay: delay.unwrap_or_default(),
             expires,
             name,
