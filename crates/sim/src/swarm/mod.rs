@@ -378,18 +378,23 @@ impl Swarm {
             releases: Default::default(),
             plan,
         };
-        for host in 0..swarm.hosts.len() {
-            if swarm.hosts[host].planned.starts_at == 0 {
-                swarm.push(5 * host as u64 * MILLISECOND, Event::Start { host });
+        swarm.begin();
+        swarm
+    }
+
+    /// Starts the first hosts, and the operator.
+    fn begin(&mut self) {
+        for host in 0..self.hosts.len() {
+            if self.hosts[host].planned.starts_at == 0 {
+                self.push(5 * host as u64 * MILLISECOND, Event::Start { host });
             }
         }
-        let requests = swarm.setup_requests();
-        let config = swarm.reconnect_config(swarm.servers());
+        let requests = self.setup_requests();
+        let config = self.reconnect_config(self.servers());
         let (operator, start) = (Role::Operator(Operator::new(requests)), instant(MILLISECOND));
-        swarm.clients.push(Client::new(operator, Clock::default(), 1, start, config));
-        swarm.pump(0);
-        swarm.push(PHASE_CHECK_PAUSE, Event::CheckPhase);
-        swarm
+        self.clients.push(Client::new(operator, Clock::default(), 1, start, config));
+        self.pump(0);
+        self.push(PHASE_CHECK_PAUSE, Event::CheckPhase);
     }
 
     /// What the operator creates before the clients start.

@@ -141,7 +141,6 @@ async fn complete(app: &App, job: &Held) {
     attempt(app, job).completion = Some(request);
     app.ledger().reach("a completion came after its lease", code == Some(Code::LeaseLost));
     app.ledger().reach("a completion had an unknown outcome", request.outcome == Outcome::Unknown);
-    app.ledger().reach("a completion was sealed under a revoked key", code == Some(Code::KeyEnded));
     match code {
         None | Some(Code::MessageGone | Code::LeaseLost) if !job.is_pushed() => {}
         Some(Code::LeaseLost) => _ = job.settle(app, SettleAction::Release).await,

@@ -181,6 +181,7 @@ async fn remove_guest(app: &App) {
     if let Some(code) = reply.code().filter(|_| !reply.is_unsure) {
         app.ledger().problems.push(format!("the removal of a principal is refused with {code}"));
     }
+    app.ledger().reach("a principal was removed", reply.request.is_done());
     // The others seal under ended epochs for a moment.
     app.wait(1, 300).await;
     app.ledger().keys.extend(keys);
