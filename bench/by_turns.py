@@ -117,10 +117,10 @@ class Cluster:
         """Creates addresses, each with a group whose consumer has left."""
         self.run_example("idle_addresses", f"{addresses} {order}")
 
-    def run_example(self, name, words):
+    def run_example(self, name, words, stdout=None):
         subprocess.run(f"cargo build --quiet --release -p swarmmq-client --example {name}".split(), cwd=ROOT, check=True)
         program = ROOT / "target/release/examples" / name
-        subprocess.run(f"{self.run('dev env')}'{program}' {words}", shell=True, check=True)
+        return subprocess.run(f"{self.run('dev env')}'{program}' {words}", shell=True, check=True, stdout=stdout).stdout
 
     def measure(self, rate, order, options="", addresses=1):
         """With several addresses, the latencies are those of the first."""

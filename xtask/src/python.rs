@@ -134,11 +134,13 @@ fn lint(tools: &Path) -> Result<(), String> {
     }
     let python = |words: &str| execute(python_of(tools).args(words.split(' ')));
     for verb in ["format --check", "check"] {
-        let files = [".", CRON_SCRIPT, TRANSFER_SCRIPT, BUCKET, SHOP].join(" ");
+        let files = [".", CRON_SCRIPT, TRANSFER_SCRIPT, JOBS_SCRIPT, BUCKET, SHOP].join(" ");
         python(&format!("-m ruff {verb} --config pyproject.toml {files}"))?;
     }
     python("-m mypy .")?;
     python(&format!("-m mypy {CRON_SCRIPT} {TRANSFER_SCRIPT} {SHOP}"))?;
+    // It calls the older scripts beside it, which have no types.
+    python(&format!("-m mypy --follow-imports=silent --allow-untyped-calls {JOBS_SCRIPT}"))?;
     python("judge/accepted.py")?;
     // Elsewhere, so that it imports the installed package.
     let stubtest = ["-m", "mypy.stubtest", "swarmmq._native"];

@@ -27,6 +27,7 @@ pub struct TimetableError(pub String);
 #[derive(Clone, Debug)]
 pub struct Timetable {
     cron: Cron,
+    #[allow(clippy::disallowed_types, reason = "nodes use only the zones that are built in")]
     zone: TimeZone,
 }
 
@@ -97,7 +98,7 @@ fn parse(expression: &str) -> Result<Cron, String> {
     let note = if fields.len() > 5 {
         "; six fields begin with the seconds, and none is a year or a command"
     } else {
-        ""
+        "; the fields are minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7)"
     };
     parser
         .build()
@@ -252,6 +253,7 @@ mod by_hand {
 
     #[test]
     #[ignore = "long"]
+    #[allow(clippy::disallowed_methods, reason = "the judge passes its verdicts in a file")]
     fn the_ticks_are_those_that_debians_cron_has_recorded() {
         let path = std::env::var("SWARMMQ_CRON_VERDICTS").unwrap();
         let rows = std::fs::read_to_string(path).unwrap();

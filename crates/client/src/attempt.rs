@@ -8,6 +8,7 @@ use swarmmq_admin::job::{JobResponse, JobVerb, Note, RecordPage, RecordQuery, So
 use swarmmq_protocol::{
     error::Code,
     job::{BatchId, Membership},
+    limits::ATTACHMENT_BYTES_MAX,
 };
 use swarmmq_seal::attachment::Attachment;
 
@@ -22,6 +23,20 @@ use crate::{
 
 /// Longest name of a step, in bytes.
 const STEP_NAME_BYTES_MAX: usize = 256;
+
+tokio::task_local! {
+    /// Is set while the function of a step is polled.
+    static IN_STEP: ();
+}
+
+/// A second step with one name would return the result of the first, and never run.
+fn note_return(work: &mut Work, name: &str) -> Result<(), Error> {
+    if work.returned.insert(name.to_owned()) {
+        return Ok(());
+    }
+    let message = "a step with this name has returned in this attempt: give each step its own name";
+    Err(Error::Failed { code: Code::Exists, message: message.into() })
+}
 
 impl Received {
     /// Hands in a follow-up: a message for any address, which is stored if and only if this attempt
@@ -49,7 +64,7 @@ impl Received {
     }
 
     /// Hands in a whole batch as follow-ups. It begins, and is closed, with the acknowledgement.
-    /// Fails like [`Received::send`]. For more jobs, let its jobs [add](Received::add_to_batch) them.
+    /// Fails like [`Received::send`]. Its jobs can [add](Received::add_to_batch) more.
     pub async fn send_batch(
         &self,
         jobs: impl IntoIterator<Item = Message>,
@@ -98,7 +113,10 @@ impl Received {
     /// the job ends, and with its dead letter.
     ///
     /// A process that dies between the two runs the function again, so let that be idempotent
-    /// where it can be. A follow-up that the function hands in is not handed in by later attempts.
+    /// where it can be.
+    ///
+    /// * Code `exists`: a step with this name has returned in this attempt. Each needs its own.
+    /// * The function cannot hand in follow-ups, since a later attempt would skip them.
     ///
     /// ```
     /// # use swarmmq_client::{Bytes, Error, Message};
@@ -121,7 +139,7 @@ impl Received {
         if let Some(result) = self.stored_step(name).await? {
             return Ok(result);
         }
-        let result = function().await?;
+        let result = IN_STEP.scope((), function()).await?;
         self.store_step(name, result.clone()).await?;
         Ok(result)
     }
@@ -136,20 +154,20 @@ impl Received {
             true => self.earlier_steps().await?,
             false => BTreeMap::new(),
         };
-        self.change_work(|work| Ok(work.steps.get_or_insert(earlier).get(name.as_bytes()).cloned()))
+        self.change_work(|work| {
+            let stored = work.steps.get_or_insert(earlier).get(name.as_bytes()).cloned();
+            if stored.is_some() || work.returned.contains(name) {
+                note_return(work, name)?;
+            }
+            Ok(stored)
+        })
     }
 
-    /// The second half. A result that is stored already stays.
+    /// The second half, for a name of which [`Received::stored_step`] has found nothing.
     pub async fn store_step(&self, name: &str, result: Bytes) -> Result<(), Error> {
-        if self.stored_step(name).await?.is_some() {
-            return Ok(());
-        }
         let step = Attachment { step: Bytes::copy_from_slice(name.as_bytes()), body: result };
         self.store(Note::Step, &step).await?;
-        self.change_work(|work| {
-            work.steps.get_or_insert_default().entry(step.step).or_insert(step.body);
-            Ok(())
-        })
+        self.change_work(|work| note_return(work, name))
     }
 
     /// How often the job has returned from the dead letters. A redelivered job needs a request.
@@ -180,6 +198,10 @@ impl Received {
         mut messages: Vec<Message>,
         batch: Option<(BatchId, Callbacks)>,
     ) -> Result<(), Error> {
+        if IN_STEP.try_get().is_ok() {
+            let message = "a step cannot hand in follow-ups, since a later attempt would skip it";
+            return Err(Error::Failed { code: Code::NotAllowed, message: message.into() });
+        }
         for message in &mut messages {
             spans::send(message);
         }
@@ -195,6 +217,11 @@ impl Received {
         if job.lease.address.is_dead_letter() || job.lease.address.is_reserved() {
             let message = "dead letters and replies have neither steps nor progress".to_owned();
             return Err(Error::Failed { code: Code::NotAllowed, message });
+        }
+        if attachment.body.len() > ATTACHMENT_BYTES_MAX {
+            let (what, bytes) = (note.name(), attachment.body.len());
+            let message = format!("a {what} stores at most 1 MiB, and this one has {bytes} bytes");
+            return Err(Error::Failed { code: Code::TooLarge, message });
         }
         let sealed = job.seal(&link.keys().await?, note, attachment)?;
         match link.job(job.shard, JobVerb::Note { lease: job.lease, note, sealed }).await {

@@ -24,8 +24,13 @@ impl fmt::Debug for HiddenHeaders<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::{sync::Arc, time::Duration};
+
     use swarmmq_protocol::{
-        id::{Attempt, LaneId, MessageId, Offset, ProducerEpoch, ProducerId, Sequence, ShardId},
+        id::{
+            Attempt, GroupName, LaneId, MessageId, Offset, ProducerEpoch, ProducerId, Sequence,
+            ShardId,
+        },
         time::WallTime,
     };
 
@@ -35,6 +40,7 @@ mod tests {
 
     use crate::{
         Error, Job, Message, Options, Producer, ProducerOptions, Received, Seen, SubscribeOptions,
+        link::Link,
         received::{Settlements, Settler},
     };
 
@@ -54,6 +60,8 @@ mod tests {
         let (commands, _inbox) = mpsc::unbounded_channel();
         let delivery = DeliveryId { shard: ShardId(0), offset: Offset(0) };
         let handout = Handout { id: delivery, count: 1, attempt: Attempt(1) };
+        let link = Link { commands: commands.clone(), deadline: Duration::ZERO };
+        let settlements = Settlements::new(link, 1, GroupName::parse("g").unwrap());
         let received = Received {
             span: tracing::Span::none(),
             id: id(),
@@ -69,8 +77,9 @@ mod tests {
             redelivered: false,
             published_at: WallTime(0),
             dead_reason: String::new(),
-            settler: Settler::new(Settlements::new(commands.clone(), 1), (1, handout), false),
+            settler: Settler::new(settlements, (1, handout), false),
         };
+        let received = Arc::new(received);
         let seen = Seen {
             id: id(),
             address: "a".into(),
@@ -107,8 +116,8 @@ mod tests {
         ]
     }
 
-    #[test]
-    fn debug_output_contains_no_payload_and_no_key() {
+    #[tokio::test]
+    async fn debug_output_contains_no_payload_and_no_key() {
         let start = &CANARY.as_bytes()[..4];
         let hex = base16ct::lower::encode_string(start);
         let list = start.iter().map(ToString::to_string).collect::<Vec<_>>();

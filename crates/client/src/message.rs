@@ -230,7 +230,9 @@ impl Message {
     /// or else to the longest pause of its address. Both are at most 7 days.
     #[must_use]
     pub fn backoff(mut self, first: Duration, longest: Option<Duration>) -> Self {
-        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
+        fn millis(time: Duration) -> u32 {
+            u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1)
+        }
         self.delivery.job.backoff_first_ms = millis(first);
         self.delivery.job.backoff_max_ms = longest.map_or(0, millis);
         self
@@ -314,7 +316,7 @@ pub struct Seen {
     pub shard: ShardId,
     /// Position of the message in its shard.
     pub offset: Offset,
-    /// When the message was encrypted, by the producer's clock.
+    /// When the message was encrypted, by the producer's clock. For a tick, its time.
     pub published_at: WallTime,
     /// Delay, time to live and priority as the sender has sealed them. A node can ignore them, so
     /// compare them with `published_at` and your clock if that matters.
@@ -345,6 +347,9 @@ impl Seen {
         let mut delivery = row.options();
         // A load has held its copy back, which says nothing about the message.
         delivery.due.take_if(|due| *due == UNTIL_ACTIVATED && opened.origin.is_some());
+        // The row of a tick has the time of its template, which can be years ago.
+        let published_at =
+            if delivery.job.is_tick { WallTime(row.sequence().0) } else { row.published_at() };
         Self {
             id,
             address: address.as_str().to_owned(),
@@ -354,7 +359,7 @@ impl Seen {
             body: opened.body,
             shard,
             offset,
-            published_at: row.published_at(),
+            published_at,
             delivery,
             dead_reason,
             origin: opened.origin.map(|it| *it),

@@ -1,7 +1,7 @@
 //! A message that a consumer holds, and its settlement.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     future::Future,
     pin::Pin,
@@ -101,7 +101,7 @@ pub struct Received {
     /// The message was delivered to the group before. A consumer may have processed it, and newer
     /// messages may have been delivered since.
     pub redelivered: bool,
-    /// When the message was encrypted, by the producer's clock.
+    /// When the message was encrypted, by the producer's clock. For a tick, its time.
     pub published_at: WallTime,
     /// Delay, time to live and priority as the sender has sealed them. A node can ignore them, so
     /// compare them with `published_at` and your clock if that matters.
@@ -131,8 +131,10 @@ pub(crate) struct Settler {
 #[derive(Default)]
 pub(crate) struct Work {
     pub(crate) outputs: Outputs,
-    /// The results of the steps by name. `None`: those of earlier attempts are not fetched yet.
+    /// The results of the steps of earlier attempts by name. `None`: they are not fetched yet.
     pub(crate) steps: Option<BTreeMap<Bytes, Bytes>>,
+    /// The names of the steps that have returned in this attempt.
+    pub(crate) returned: BTreeSet<String>,
 }
 
 impl Settler {
@@ -441,6 +443,7 @@ impl Future for PendingAck {
 #[cfg(test)]
 mod tests {
     use swarmmq_session::consumer::DeliveryId;
+    use tokio::sync::mpsc;
 
     use super::*;
 
@@ -449,7 +452,9 @@ mod tests {
         let (commands, inbox) = mpsc::unbounded_channel();
         let id = DeliveryId { shard: ShardId(0), offset: Offset(1) };
         let handout = (1, swarmmq_session::consumer::Handout { id, count: 1, attempt: Attempt(1) });
-        let settler = Settler::new(Settlements::new(commands, 1), handout, false);
+        let link = Link { commands, deadline: Duration::ZERO };
+        let settlements = Settlements::new(link, 1, GroupName::parse("g").unwrap());
+        let settler = Settler::new(settlements, handout, false);
         let under_way = settler.settle(SettleAction::Ack, "");
         drop(inbox);
         let late = settler.settle(SettleAction::Ack, "");

@@ -134,6 +134,20 @@ impl SwarmMq {
         Ok(())
     }
 
+    /// The time that [`SwarmMq::keep_records`] has set for `address`. Only its own shard is needed.
+    pub async fn records_kept_for(&self, address: &str) -> Result<Duration, Error> {
+        let (address, link) = (parse_address(address)?, self.link());
+        // An address that does not exist has no time, which any shard can say.
+        let shard = match link.resolve(&address, false).await {
+            Err(Error::Failed { code: Code::NoSuchAddress, .. }) => None,
+            result => result?.shards.iter().next(),
+        };
+        match link.job(shard.unwrap_or(ShardId(0)), JobVerb::Count(address)).await? {
+            Some(JobResponse::Count(it)) => Ok(Duration::from_secs(it.keep_s.into())),
+            _ => Err(Error::unexpected()),
+        }
+    }
+
     /// The addresses that keep records and that this client has a rule for, with their times.
     pub async fn kept_records(&self) -> Result<BTreeMap<Address, Duration>, Error> {
         let (mut all, mut shard, mut after) = (BTreeMap::new(), 0, None);

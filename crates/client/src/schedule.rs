@@ -345,8 +345,8 @@ impl Schedule {
     }
 }
 
-/// `None` if the cluster keeps no record of this schedule for this principal: it has an earlier data
-/// format or no room, or the record is another principal's. The schedule ticks all the same.
+/// `None` if the cluster keeps no record of this schedule for this principal: it has an earlier
+/// data format or no room, or the record is another principal's. The schedule ticks all the same.
 fn without_record<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     use Code::*;
     match result {

@@ -56,7 +56,7 @@ pub struct Job {
     pub attempt: u32,
     /// The message was delivered to the group before, so a handler may have processed it.
     pub redelivered: bool,
-    /// When the message was encrypted, by the producer's clock.
+    /// When the message was encrypted, by the producer's clock. For a tick, its time.
     pub published_at: WallTime,
     /// Delay, time to live and priority as the sender has sealed them. A node can ignore them, so
     /// compare them with `published_at` and your clock if that matters.
@@ -424,7 +424,9 @@ impl Tasks {
         };
         handle.abort();
         match cause {
-            CancelCause::LeaseLost => tracing::warn!(%id, "job cancelled: its lease is lost"),
+            CancelCause::LeaseLost => {
+                tracing::warn!(%id, "job cancelled: its lease is lost, or its message was cancelled")
+            }
             CancelCause::Timeout(time) => tracing::warn!(%id, ?time, "job failed: it timed out"),
             CancelCause::Stop => {}
         }

@@ -11,7 +11,7 @@ use crate::{
     error::{Error, Result, parse_address},
     file::{AddressDefinition, Definitions},
     schedule_table::ScheduleDefinition,
-    state::State,
+    state::{State, takes_jobs},
     step::{ScheduleAction, ScheduleChange, Step},
     values,
 };
@@ -42,10 +42,6 @@ pub(crate) fn removals(wanted: &Definitions, state: &State) -> Vec<Step> {
     let others =
         state.schedules.keys().filter(|(at, name)| !wanted.has_schedule(at, name)).cloned();
     others.map(|(address, name)| Step::Schedule(address, name, ScheduleAction::Remove)).collect()
-}
-
-pub(crate) fn takes_jobs(address: &Address) -> bool {
-    !address.is_wildcard() && !address.is_reserved() && !address.is_dead_letter()
 }
 
 /// The time for the records of a table, if its address can have what the table says about jobs.

@@ -23,7 +23,6 @@ use swarmmq_protocol::{
 use crate::{
     address_settings::options,
     file::{AddressDefinition, Definitions, GroupDefinition, PrincipalDefinition, Scalar},
-    jobs::takes_jobs,
     schedule_table::{ScheduleDefinition, Template},
 };
 
@@ -204,4 +203,8 @@ fn group_table(group: &GroupInfo, is_wildcard: bool) -> GroupDefinition {
         rate: (!is_wildcard).then(|| rate.into()),
         per_key: (!is_wildcard).then_some(group.controls.key_limit),
     }
+}
+
+pub(crate) fn takes_jobs(address: &Address) -> bool {
+    !address.is_wildcard() && !address.is_reserved() && !address.is_dead_letter()
 }

@@ -465,14 +465,16 @@ impl<'a> Address<'a> {
                 }
                 (Call::Count(..), _) => push(None),
                 (Call::Idle(_), _) => {
-                    let since = operation.invoked;
-                    let is_held_back = self.may_be_held_back(message, since);
-                    push(Some(Step::Idle { since, is_key_paused, is_held_back }));
+                    push(Some(self.idle_step(message, operation.invoked, is_key_paused)));
                     push(None);
                 }
             }
         }
         steps
+    }
+
+    fn idle_step(&self, message: &Message<'_>, since: Duration, is_key_paused: bool) -> Step {
+        Step::Idle { since, is_key_paused, is_held_back: self.may_be_held_back(message, since) }
     }
 
     /// Whether `message` can be a successor, and any message can still pause at this time.

@@ -195,15 +195,7 @@ fn next_step(code: Code) -> &'static str {
         Code::NoSuchAddress => {
             "`swarmmq address ls` lists the addresses; `swarmmq address create ADDRESS` creates one"
         }
-        Code::NoSuchJob => {
-            "check its id or name, and your rules; what has ended is forgotten after some time (docs/reference/jobs.md)"
-        }
-        Code::JobFailed => {
-            "`swarmmq job show` lists the failed attempts of a job, and `swarmmq message redrive` runs a dead one again"
-        }
-        Code::RecordGone => {
-            "if you have named a group, check that; to keep records longer, use `swarmmq send --keep TIME` or `swarmmq address set ADDRESS --keep-records TIME`"
-        }
+        Code::NoSuchJob | Code::JobFailed | Code::RecordGone => next_step_for_job(code),
         Code::NoSuchGroup => "`swarmmq group ls ADDRESS` lists the groups",
         Code::AddressRemoved | Code::GroupRemoved => {
             "running the command again creates it again, if this principal may; `swarmmq address ls` shows what is left"
@@ -229,6 +221,20 @@ fn next_step(code: Code) -> &'static str {
         }
         Code::Version | Code::Malformed => "use the same version of swarmmq here and on the nodes",
         _ => "see `swarmmq status`, and docs/operate/troubleshooting.md",
+    }
+}
+
+fn next_step_for_job(code: Code) -> &'static str {
+    match code {
+        Code::JobFailed => {
+            "`swarmmq job show` lists the failed attempts of a job; if it is dead, `swarmmq message redrive` runs it again"
+        }
+        Code::RecordGone => {
+            "to keep records longer, use `swarmmq send --keep TIME` or `swarmmq address set ADDRESS --keep-records TIME`"
+        }
+        _ => {
+            "check its id, or its address and name, and your rules; what has ended is forgotten after some time (docs/reference/jobs.md)"
+        }
     }
 }
 

@@ -152,9 +152,9 @@ async fn list(client: &SwarmMq) -> Outcomes<Vec<Listed>> {
 async fn reseal(client: &SwarmMq, outdated: Vec<(Listed, Keys)>) -> Resealing {
     let (total, progress) = (outdated.len() as u64, Progress::start());
     let (mut waiting, mut running) = (outdated.into_iter(), JoinSet::new());
-    let (mut resealing, mut goes_on) = (Resealing::default(), true);
+    let (mut resealing, mut continues) = (Resealing::default(), true);
     loop {
-        let places = if goes_on { REQUESTS_MAX - running.len() } else { 0 };
+        let places = if continues { REQUESTS_MAX - running.len() } else { 0 };
         for ((shard, schedule), keys) in waiting.by_ref().take(places) {
             let client = client.clone();
             running.spawn(async move {
@@ -163,7 +163,7 @@ async fn reseal(client: &SwarmMq, outdated: Vec<(Listed, Keys)>) -> Resealing {
         }
         let Some(ended) = running.join_next().await else { break };
         let (result, schedule) = ended.expect("a request does not panic");
-        goes_on &= resealing.count(&schedule, result);
+        continues &= resealing.count(&schedule, result);
         let done = resealing.resealed;
         progress.show(done, total, || format!("{done} of {total} schedules sealed anew"));
     }

@@ -80,11 +80,11 @@ impl Work {
         self.call(|job| async move { Ok(job.stored_step(&name).await?.map(Vec::from)) })
     }
 
-    /// Its result is what is stored: that of another call, if that was first.
+    /// Returns what is stored.
     fn store_step(&self, name: String, result: &Value<'_>) -> PyResult<Call> {
         let result = bytes(result)?;
         self.call(|job| async move {
-            job.step(&name, || async { Ok::<_, Error>(result) }).await.map(Vec::from)
+            job.store_step(&name, result.clone()).await.map(|()| Vec::from(result))
         })
     }
 

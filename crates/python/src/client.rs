@@ -407,8 +407,8 @@ impl Client {
 pub(crate) fn selector(message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Selector> {
     match dedup_key {
         Some(key) => Ok(Selector::Name(message.to_owned(), bytes(key)?)),
-        None => MessageId::parse(message)
-            .map(Selector::Id)
-            .ok_or_else(|| invalid("give the id of a message, or an address and a dedup_key")),
+        None => MessageId::parse(message).map(Selector::Id).ok_or_else(|| {
+            invalid("this is not the id of a message; with an address, give a dedup_key")
+        }),
     }
 }

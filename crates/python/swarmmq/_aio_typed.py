@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from . import _json
 from ._connection import Connection, Opened
 from ._definition import Definition, JobCall
+from ._misuse import HandedIn
 from ._new_message import NewMessage
 from ._waiting import wait
 from ._worker import DeadLetter
@@ -38,6 +39,7 @@ class AsyncJob:
     def __init__(self, message: Attempt, sender: AsyncSender | None) -> None:
         self.message = message
         self._sender = sender
+        self._handed_in = HandedIn()
 
     @property
     def id(self) -> str:
@@ -61,34 +63,29 @@ class AsyncJob:
         text = self.message.headers.get("swarmmq-tick")
         return datetime.fromisoformat(text.decode()) if text else None
 
-    async def then(
+    def then(
         self, function: JobFunction[P, Any], /, *arguments: P.args, **named: P.kwargs
-    ) -> None:
+    ) -> Awaitable[None]:
         """Hands in a call of `function` as a follow-up."""
-        call = function.bind(*arguments, **named)
-        await self._prepare(call)
-        await self.message.send(call.address, call.body, **call.options)
+        call = _bind(function, *arguments, **named)
+        return self._handed_in.call(self._hand_in, call, self.message.send)
 
-    async def then_batch(
+    def then_batch(
         self,
         calls: Iterable[NewMessage],
         *,
         on_success: NewMessage | None = None,
         on_failure: NewMessage | None = None,
-    ) -> str:
+    ) -> Awaitable[str]:
         """Hands in a batch of calls from `JobFunction.bind` as follow-ups. Returns its id."""
-        jobs = list(calls)
-        for call in [*jobs, on_success, on_failure]:
-            await self._prepare(call)
-        return await self.message.send_batch(jobs, on_success=on_success, on_failure=on_failure)
+        return self._handed_in.call(self._hand_in_batch, list(calls), on_success, on_failure)
 
-    async def add_to_batch(
+    def add_to_batch(
         self, function: JobFunction[P, Any], /, *arguments: P.args, **named: P.kwargs
-    ) -> None:
+    ) -> Awaitable[None]:
         """Like `then`, and the batch of this job waits for the follow-up too."""
-        call = function.bind(*arguments, **named)
-        await self._prepare(call)
-        await self.message.add_to_batch(call.address, call.body, **call.options)
+        call = _bind(function, *arguments, **named)
+        return self._handed_in.call(self._hand_in, call, self.message.add_to_batch)
 
     async def step(
         self,
@@ -135,7 +132,19 @@ class AsyncJob:
         """How often the job has returned from the dead letters."""
         return await self.message.redrives()
 
+    async def _hand_in(self, call: NewMessage, send: Callable[..., Awaitable[None]]) -> None:
+        await self._prepare(call)
+        await send(call.address, call.body, **call.options)
+
+    async def _hand_in_batch(
+        self, jobs: list[NewMessage], on_success: NewMessage | None, on_failure: NewMessage | None
+    ) -> str:
+        for call in [*jobs, on_success, on_failure]:
+            await self._prepare(call)
+        return await self.message.send_batch(jobs, on_success=on_success, on_failure=on_failure)
+
     async def _prepare(self, call: NewMessage | None) -> None:
+        _check_call(call)
         if self._sender is not None:
             await self._sender.prepare(call)
 
@@ -170,15 +179,18 @@ class AsyncSentJob(Generic[R]):
         """Waits for its end, good or bad."""
         return self._decode(await self._handle.wait(timeout))
 
-    async def watch(self) -> AsyncIterator[JobStatus[R]]:
-        """Yields its record now and after changes of state or progress, until it has ended."""
+    async def watch(self, timeout: Duration | None = None) -> AsyncIterator[JobStatus[R]]:
+        """Yields its record now and after changes of state or progress, until it has ended.
+
+        `timeout` is for each wait for a change.
+        """
         record = await self._handle.record()
         while True:
             status = self._decode(record)
             yield status
             if status.has_ended:
                 return
-            record = await self._handle.changed(record)
+            record = await self._handle.changed(record, timeout=timeout)
 
     async def cancel(self) -> MessageStatus:
         """Deletes the job. If it runs, its function is cancelled and its follow-ups are dropped."""
@@ -214,6 +226,7 @@ class AsyncSender:
             opened.addresses.add(definition.address)
 
     async def prepare(self, call: NewMessage | None) -> None:
+        _check_call(call)
         if isinstance(call, JobCall):
             await self.create_address(call._definition)
 
@@ -270,7 +283,9 @@ class AsyncSender:
 
 async def perform(definition: Definition, message: Attempt, sender: AsyncSender | None) -> None:
     """Makes one attempt at a job, and hands in its result."""
-    result = await definition.call(AsyncJob(message, sender), message.body)
+    job = AsyncJob(message, sender)
+    result = await definition.call(job, message.body)
+    job._handed_in.check(definition.name)
     body = definition.encode_result(result)
     if body is None:
         return
@@ -279,7 +294,18 @@ async def perform(definition: Definition, message: Attempt, sender: AsyncSender 
     except FailedError as error:
         if error.code != "too_large":
             raise
-        raise DeadLetter(f"the result of {definition.name} is too large") from error
+        raise DeadLetter(f"the result of {definition.name} is too large: {error}") from error
+
+
+def _bind(function: JobFunction[P, R], /, *arguments: P.args, **named: P.kwargs) -> JobCall[R]:
+    if isinstance(function, NewMessage):
+        raise TypeError("give the function and then its arguments, without `bind`")
+    return function.bind(*arguments, **named)
+
+
+def _check_call(call: object) -> None:
+    if call is not None and not isinstance(call, NewMessage):
+        raise TypeError(f"a batch needs calls from `bind`, not a {type(call).__name__}")
 
 
 def _no_such_job(definition: Definition) -> NoSuchJobError:

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Self, Unpack
 
 from . import _native
+from ._misuse import in_step, refuse_in_step
 from ._native import Message
 from ._new_message import NewMessage
 from ._waiting import block
@@ -42,6 +43,7 @@ class Attempt(Message):
 
         Fails at once if no rule allows the message, if a quota is used up, or if it is too large.
         """
+        refuse_in_step()
         with send_span(self._tracing, address) as context:
             block(self._work().send(NewMessage(address, body, **options), context))
 
@@ -55,6 +57,7 @@ class Attempt(Message):
         """Hands in a whole batch as follow-ups. Returns its id, which the acknowledgement makes
         known to the cluster.
         """
+        refuse_in_step()
         jobs = list(messages)
         with send_span(self._tracing, "_batch") as context:
             return block(self._work().send_batch(jobs, on_success, on_failure, context))
@@ -64,6 +67,7 @@ class Attempt(Message):
 
         Raises `NoSuchJobError` if this job has no batch.
         """
+        refuse_in_step()
         with send_span(self._tracing, address) as context:
             block(self._work().add_to_batch(NewMessage(address, body, **options), context))
 
@@ -78,12 +82,14 @@ class Attempt(Message):
     def step(self, name: str, function: Callable[[], Data]) -> bytes:
         """Calls `function` and stores its result, unless an attempt has stored one under `name`.
 
-        A process that dies between the call and the write calls the function again.
+        A process that dies between the call and the write calls the function again. Each step of
+        a job needs a name of its own, and its function cannot hand in follow-ups.
         """
         stored = block(self._work().stored_step(name))
         if stored is not None:
             return stored
-        result = function()
+        with in_step():
+            result = function()
         return block(self._work().store_step(name, result))
 
     def redrives(self) -> int:

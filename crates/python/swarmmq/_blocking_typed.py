@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from . import _json
 from ._connection import Connection, Opened
 from ._definition import Definition, JobCall
+from ._misuse import HandedIn
 from ._new_message import NewMessage
 from ._waiting import block
 from ._worker import DeadLetter
@@ -38,6 +39,7 @@ class Job:
     def __init__(self, message: Attempt, sender: Sender | None) -> None:
         self.message = message
         self._sender = sender
+        self._handed_in = HandedIn()
 
     @property
     def id(self) -> str:
@@ -63,9 +65,8 @@ class Job:
 
     def then(self, function: JobFunction[P, Any], /, *arguments: P.args, **named: P.kwargs) -> None:
         """Hands in a call of `function` as a follow-up."""
-        call = function.bind(*arguments, **named)
-        self._prepare(call)
-        self.message.send(call.address, call.body, **call.options)
+        call = _bind(function, *arguments, **named)
+        return self._handed_in.call(self._hand_in, call, self.message.send)
 
     def then_batch(
         self,
@@ -75,18 +76,14 @@ class Job:
         on_failure: NewMessage | None = None,
     ) -> str:
         """Hands in a batch of calls from `JobFunction.bind` as follow-ups. Returns its id."""
-        jobs = list(calls)
-        for call in [*jobs, on_success, on_failure]:
-            self._prepare(call)
-        return self.message.send_batch(jobs, on_success=on_success, on_failure=on_failure)
+        return self._handed_in.call(self._hand_in_batch, list(calls), on_success, on_failure)
 
     def add_to_batch(
         self, function: JobFunction[P, Any], /, *arguments: P.args, **named: P.kwargs
     ) -> None:
         """Like `then`, and the batch of this job waits for the follow-up too."""
-        call = function.bind(*arguments, **named)
-        self._prepare(call)
-        self.message.add_to_batch(call.address, call.body, **call.options)
+        call = _bind(function, *arguments, **named)
+        return self._handed_in.call(self._hand_in, call, self.message.add_to_batch)
 
     def step(
         self,
@@ -133,7 +130,19 @@ class Job:
         """How often the job has returned from the dead letters."""
         return self.message.redrives()
 
+    def _hand_in(self, call: NewMessage, send: Callable[..., None]) -> None:
+        self._prepare(call)
+        send(call.address, call.body, **call.options)
+
+    def _hand_in_batch(
+        self, jobs: list[NewMessage], on_success: NewMessage | None, on_failure: NewMessage | None
+    ) -> str:
+        for call in [*jobs, on_success, on_failure]:
+            self._prepare(call)
+        return self.message.send_batch(jobs, on_success=on_success, on_failure=on_failure)
+
     def _prepare(self, call: NewMessage | None) -> None:
+        _check_call(call)
         if self._sender is not None:
             self._sender.prepare(call)
 
@@ -168,15 +177,18 @@ class SentJob(Generic[R]):
         """Waits for its end, good or bad."""
         return self._decode(self._handle.wait(timeout))
 
-    def watch(self) -> Iterator[JobStatus[R]]:
-        """Yields its record now and after changes of state or progress, until it has ended."""
+    def watch(self, timeout: Duration | None = None) -> Iterator[JobStatus[R]]:
+        """Yields its record now and after changes of state or progress, until it has ended.
+
+        `timeout` is for each wait for a change.
+        """
         record = self._handle.record()
         while True:
             status = self._decode(record)
             yield status
             if status.has_ended:
                 return
-            record = self._handle.changed(record)
+            record = self._handle.changed(record, timeout=timeout)
 
     def cancel(self) -> MessageStatus:
         """Deletes the job. If it runs, its function is cancelled and its follow-ups are dropped."""
@@ -212,6 +224,7 @@ class Sender:
             opened.addresses.add(definition.address)
 
     def prepare(self, call: NewMessage | None) -> None:
+        _check_call(call)
         if isinstance(call, JobCall):
             self.create_address(call._definition)
 
@@ -268,7 +281,9 @@ class Sender:
 
 def perform(definition: Definition, message: Attempt, sender: Sender | None) -> None:
     """Makes one attempt at a job, and hands in its result."""
-    result = definition.call(Job(message, sender), message.body)
+    job = Job(message, sender)
+    result = definition.call(job, message.body)
+    job._handed_in.check(definition.name)
     body = definition.encode_result(result)
     if body is None:
         return
@@ -277,7 +292,18 @@ def perform(definition: Definition, message: Attempt, sender: Sender | None) -> 
     except FailedError as error:
         if error.code != "too_large":
             raise
-        raise DeadLetter(f"the result of {definition.name} is too large") from error
+        raise DeadLetter(f"the result of {definition.name} is too large: {error}") from error
+
+
+def _bind(function: JobFunction[P, R], /, *arguments: P.args, **named: P.kwargs) -> JobCall[R]:
+    if isinstance(function, NewMessage):
+        raise TypeError("give the function and then its arguments, without `bind`")
+    return function.bind(*arguments, **named)
+
+
+def _check_call(call: object) -> None:
+    if call is not None and not isinstance(call, NewMessage):
+        raise TypeError(f"a batch needs calls from `bind`, not a {type(call).__name__}")
 
 
 def _no_such_job(definition: Definition) -> NoSuchJobError:

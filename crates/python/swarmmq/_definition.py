@@ -64,7 +64,14 @@ class Definition:
         except _json.Mismatch as mismatch:
             raise TypeError(f"{self.name}(): {mismatch.describe('the call')}") from None
         if options.get("unique") and options.get("dedup_key") is None:
-            ordered = json.dumps(json.loads(body), sort_keys=True).encode()
+            # A call that spells out a default equals one that leaves it out.
+            parameters = self._signature.parameters
+            given = {
+                name: value
+                for name, value in json.loads(body).items()
+                if values[name] != parameters[name].default
+            }
+            ordered = json.dumps(given, sort_keys=True).encode()
             options = {**options, "dedup_key": hashlib.sha256(ordered).hexdigest()}
         call: JobCall[Any] = JobCall(self.address, body, **options)
         call._definition = self

@@ -13,7 +13,7 @@ from . import _aio_typed, _blocking_typed, _json, _native, aio, blocking
 from ._definition import JobCall
 from ._native import Message
 from ._new_message import NewMessage
-from .errors import NoSuchJobError
+from .errors import FailedError, NoSuchJobError
 from .options import Data
 
 R = TypeVar("R")
@@ -37,6 +37,7 @@ class Outputs:
     result: bytes | None = None
     progress: list[bytes] = field(default_factory=list)
     steps: dict[str, bytes] = field(default_factory=dict)
+    _returned: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
 
 class _Done:
@@ -92,10 +93,15 @@ class _Work:
         return _Done()
 
     def stored_step(self, name: str) -> _Done:
+        if name in self._outputs._returned:
+            raise FailedError("a step with this name has returned in this attempt", "exists")
+        if name in self._outputs.steps:
+            self._outputs._returned.add(name)
         return _Done(self._outputs.steps.get(name))
 
     def store_step(self, name: str, result: Data) -> _Done:
-        return _Done(self._outputs.steps.setdefault(name, _bytes(result)))
+        self._outputs.steps.setdefault(name, _bytes(result))
+        return self.stored_step(name)
 
     def redrives(self) -> _Done:
         return _Done(0)

@@ -299,4 +299,6 @@ class _Worker:
         except (TypeError, ValueError) as invalid:
             return self._finish(number, message, invalid)
         # Reasons are not encrypted, and the text of an exception may quote the body.
-        return self._native.retry(number, None, f"the handler raised {type(error).__qualname__}")
+        code = f" ({error.code})" if isinstance(error, Error) and len(error.args) > 1 else ""
+        reason = f"the handler raised {type(error).__qualname__}{code}"
+        return self._native.retry(number, None, reason)

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from swarmmq import AsyncJob, DeadLetter, InvalidError, Job, JobFunction, Jobs
+from swarmmq import AsyncJob, DeadLetter, FailedError, InvalidError, Job, JobFunction, Jobs
 from swarmmq.testing import LocalJob
 
 Number = NewType("Number", int)
@@ -157,3 +157,38 @@ def test_a_result_that_cannot_be_stored_is_not_retried() -> None:
         LocalJob(wrong.bind(False)).run()
     with pytest.raises(DeadLetter, match="invalid result of a step"):
         LocalJob(wrong.bind(True)).run()
+
+
+def test_a_mistake_that_would_lose_work_fails_the_job() -> None:
+    jobs = Jobs()
+
+    @jobs.job("next")
+    def following() -> None: ...
+
+    @jobs.job("twice")
+    def twice(job: Job) -> list[str]:
+        return [job.step("same", str, number) for number in range(2)]
+
+    @jobs.job("inside")
+    def inside(job: Job) -> None:
+        job.step("send", lambda: job.then(following))
+
+    @jobs.job("forgetful")
+    async def forgetful(job: AsyncJob) -> None:
+        job.then(following)
+
+    with pytest.raises(FailedError, match="a step with this name"):
+        LocalJob(twice.bind()).run()
+    with pytest.raises(InvalidError, match="a step cannot hand in follow-ups"):
+        LocalJob(inside.bind()).run()
+    with pytest.raises(DeadLetter, match="has not awaited a follow-up"):
+        LocalJob(forgetful.bind()).run()
+
+
+def test_a_unique_call_that_spells_out_a_default_has_the_same_name() -> None:
+    @Jobs().job("index", unique=True)
+    def index(video: str, full: bool = False) -> None: ...
+
+    calls = [index.bind("a"), index.bind("a", False), index.bind("a", True)]
+    short, spelled_out, other = (call.options["dedup_key"] for call in calls)
+    assert short == spelled_out != other

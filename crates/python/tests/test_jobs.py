@@ -221,7 +221,9 @@ def test_a_result_that_is_too_large_is_not_retried(jobs: Jobs) -> None:
 
     with jobs.worker():
         record = large.send().wait(30)
-    assert [it.reason for it in record.attempts] == ["the result of large is too large"]
+    [attempt] = record.attempts
+    assert attempt.reason.startswith("the result of large is too large")
+    assert "at most 1 MiB" in attempt.reason
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

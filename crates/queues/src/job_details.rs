@@ -64,6 +64,8 @@ record! {
     pub struct Succession {
         /// Offset at which the shard accepted its predecessor.
         pub of: Offset,
+        /// The name of both.
+        pub name: DedupHash,
         /// The end of its own delay. `None`: it has none.
         pub due_at: Option<WallTime>,
     }

@@ -127,7 +127,7 @@ variants! {
             key: (Address, DedupHash),
             /// Who has requested it.
             by: Editor,
-            /// The tick with which it goes on. `None`: it pauses.
+            /// The tick with which it resumes. `None`: it pauses.
             next: Option<WallTime>,
         } = 11,
         /// A schedule is removed.

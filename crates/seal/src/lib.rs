@@ -14,6 +14,8 @@ pub mod attachment;
 mod compression;
 mod derive;
 mod grantees;
+#[cfg(test)]
+mod job_tests;
 mod key_file;
 mod key_schedule;
 mod keyring;

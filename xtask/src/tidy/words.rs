@@ -8,6 +8,8 @@ const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!", "#[ignore"];
 /// Marks tests that run in a step of their own, so that `cargo test` stays short. Nothing is left
 /// out.
 const LONG_TEST: &str = "#[ignore = \"long\"]";
+/// The simulated applications. The simulator polls them itself, in a fixed order and virtual time.
+const COROUTINES: &str = "crates/sim/src/client/jobs/";
 /// Crates that may contain async code.
 const MAY_BE_ASYNC: &[&str] = &[
     "server",
@@ -125,8 +127,9 @@ pub(super) fn check(tree: &Tree) -> Vec<Finding> {
 
 fn code(file: &SourceFile, findings: &mut Vec<Finding>) {
     let in_tests = file.path.split('/').any(|part| part == "tests");
-    let must_not_wait =
-        file.is_in_src() && file.crate_name().is_some_and(|name| !MAY_BE_ASYNC.contains(&name));
+    let must_not_wait = file.is_in_src()
+        && file.crate_name().is_some_and(|name| !MAY_BE_ASYNC.contains(&name))
+        && !file.path.starts_with(COROUTINES);
     for (index, (line, written)) in
         rust::code_only(&file.text).lines().zip(file.text.lines()).enumerate()
     {

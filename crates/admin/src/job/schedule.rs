@@ -47,7 +47,7 @@ names! {
     ScheduleState {
         Active = 0, "active", "the cluster sends its ticks";
         Held = 1, "held", "it ticks while a process runs it";
-        Paused = 2, "paused", "it was paused";
+        Paused = 2, "paused", "its ticks are left out until it is resumed";
         Revoked = 3, "revoked", "it pauses, because its sender may no longer publish there";
     }
 }

@@ -18,6 +18,9 @@ use crate::support::{
 
 /// Subcommands of `job`.
 #[derive(Clone, Debug, Subcommand)]
+#[command(
+    after_help = "`swarmmq message cancel` stops a job, and `swarmmq message redrive` runs a dead one again."
+)]
 pub(crate) enum JobCommand {
     /// Show the state of a job, its failed attempts, its progress and its result
     Show(RecordArgs),

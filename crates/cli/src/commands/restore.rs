@@ -574,13 +574,17 @@ async fn restore_address(
     if !is_in_use {
         finish(&client, name, settings).await?;
     }
-    let (backup, time, count) = (point.manifest.number, point.time, counts.messages);
+    add_to_history(&client, point, name, counts.messages).await;
+    refuse_deleted(&client, name, &gone, counts.messages).await?;
+    Ok(counts)
+}
+
+async fn add_to_history(client: &SwarmMq, point: &RestorePoint<'_>, name: &Address, count: u64) {
+    let (backup, time) = (point.manifest.number, point.time);
     let restored = AdminRequest::Restored { address: name.clone(), backup, time, count };
     if let Err(error) = client.admin(restored).await {
         note(format!("warning: the history may not show this restore: {error}"));
     }
-    refuse_deleted(&client, name, &gone, count).await?;
-    Ok(counts)
 }
 
 /// For the present keys, and for those that the backup carries: the cluster may have dropped them.

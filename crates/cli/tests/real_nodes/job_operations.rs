@@ -284,7 +284,7 @@ async fn a_rotation_seals_several_pages_of_schedules_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: 10,000 schedules"]
+#[ignore = "long"]
 async fn a_rotation_seals_ten_thousand_schedules_anew() {
     rotate_schedules(10_000).await;
 }

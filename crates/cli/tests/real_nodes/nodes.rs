@@ -173,6 +173,13 @@ impl Nodes {
         command
     }
 
+    /// Options for a client of the library, with all rights and all nodes.
+    pub fn options(&self) -> swarmmq_client::Options {
+        let keyring = swarmmq_client::ClientKeyring::load(&self.dev.path("keys/client.keyring"));
+        let servers = self.members.iter().map(|it| it.client.clone()).collect();
+        swarmmq_client::Options::new(servers, keyring.unwrap())
+    }
+
     /// Starts a load with these options through the nodes `servers`.
     pub fn load(&self, servers: &[usize], options: &str) -> Load {
         Load::start(&mut self.command(servers, &Load::words(options)))

@@ -1,19 +1,27 @@
 //! Tests of the client against the real engine in memory, and of the test cluster itself.
 
+mod batches;
 mod cluster;
 mod fairness;
+mod follow_ups;
 mod groups;
 mod handles;
+mod records;
 mod removal;
 mod replies;
+mod schedules;
 mod settings;
 mod tasks;
+mod unique;
 mod wildcards;
 mod worker;
 
 use std::time::Duration;
 
-use swarmmq_client::{AddressOptions, Consumer, Message, Order, Seen, SubscribeOptions, SwarmMq};
+use swarmmq_client::{
+    AddressOptions, Code, Consumer, Error, Message, Order, Received, Seen, SubscribeOptions,
+    SwarmMq,
+};
 use swarmmq_testing::TestCluster;
 
 const JOBS: &str = "jobs";
@@ -42,6 +50,28 @@ async fn take(consumer: &mut Consumer) -> String {
     let received = soon(consumer.next()).await.unwrap().unwrap();
     received.ack().await.unwrap();
     String::from_utf8(received.body.to_vec()).unwrap()
+}
+
+async fn next(consumer: &mut Consumer) -> Received {
+    soon(consumer.next()).await.unwrap().unwrap()
+}
+
+/// The bodies that `address` stores, in their order. None if it does not exist.
+async fn stored(client: &SwarmMq, address: &str) -> Vec<String> {
+    if !client.addresses().await.unwrap().iter().any(|it| it == address) {
+        return Vec::new();
+    }
+    let body = |seen: Seen| String::from_utf8(seen.body.into()).unwrap();
+    client.peek(address, None).await.unwrap().into_iter().map(body).collect()
+}
+
+/// The code of a refusal.
+#[track_caller]
+fn code_of<T: std::fmt::Debug>(result: Result<T, Error>) -> Code {
+    match result {
+        Err(Error::Failed { code, .. }) => code,
+        other => panic!("no refusal: {other:?}"),
+    }
 }
 
 /// Fails the test if `future` takes more than two minutes of the runtime's time.

@@ -60,6 +60,13 @@ impl Clients {
         JobRequest { shard, verb }: &JobRequest,
     ) -> Result<Option<ShardIndex>, Refusal> {
         if cx.shards.catalog().members.format < format::FOURTH {
+            // A node that has started with an empty disk does not know the format yet.
+            if cx.shards.is_learning() {
+                return Err((
+                    Code::Busy,
+                    "this node has not caught up with the cluster".to_owned(),
+                ));
+            }
             return Err((Code::Version, NEEDS_FORMAT.to_owned()));
         }
         // A node that stops still lets its workers finish.
@@ -241,7 +248,7 @@ fn explain(code: Code) -> &'static str {
         Code::MessageGone => "the job is settled, cancelled or deleted",
         Code::NoSuchJob => "the cluster knows no such batch or schedule",
         Code::NoSuchGroup => {
-            "the address has several groups, and none is called default\nnext: name the group"
+            "the address lacks the named group, or has several and none called default\nnext: name one that `swarmmq group ls ADDRESS` lists, with --group or in the call"
         }
         Code::NotAllowed => {
             "it belongs to another principal, or to a group that is not open to this one"

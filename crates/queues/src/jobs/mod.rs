@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use swarmmq_admin::job::AddressJobs;
 use swarmmq_codec::record;
 use swarmmq_protocol::{
-    id::{Address, KeyHash, Offset, ShardId},
+    id::{Address, DedupHash, KeyHash, Offset, ShardId},
     job::Membership,
     range_map::RangeMap,
     time::WallTime,
@@ -24,6 +24,7 @@ pub use self::indexes::Indexes;
 use self::{batches::Batches, schedules::Schedules};
 use crate::{
     index::{Indexed, MessageIndex},
+    job_details::Succession,
     message::Message,
     owner::Owner,
     relay::{Counts, Mark, Report, Stream},
@@ -51,8 +52,11 @@ record! {
         pub kept: BTreeMap<Address, u32>,
         /// The jobs that batches wait for, by address and the offset at which they were accepted.
         pub(crate) members: BTreeMap<Address, RangeMap<u64, Membership>>,
-        /// The offset at which each successor was accepted, by that of its predecessor.
-        pub(crate) successors: BTreeMap<(Address, Offset), Offset>,
+        /// The offset at which each successor was accepted and its name, by that offset of its
+        /// predecessor. An entry stays until the predecessor ends, also if the successor is gone.
+        pub(crate) successors: BTreeMap<(Address, Offset), (Offset, DedupHash)>,
+        /// Those predecessors by name.
+        pub(crate) predecessors: BTreeMap<(Address, DedupHash), Offset>,
         /// Outboxes by address and part.
         pub outboxes: BTreeMap<(Address, u32), Outbox>,
         /// The counts that other shards have not confirmed. No list is empty.
@@ -153,8 +157,9 @@ impl Jobs {
                 .or_default()
                 .insert(offset.0..offset.0 + 1, of);
         }
-        if let Some(follows) = tracking.follows {
-            self.tables.successors.insert((address.clone(), follows.of), offset);
+        if let Some(Succession { of, name, .. }) = tracking.follows {
+            self.tables.successors.insert((address.clone(), of), (offset, name));
+            self.tables.predecessors.insert((address.clone(), name), of);
         }
     }
 

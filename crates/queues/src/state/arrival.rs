@@ -73,7 +73,7 @@ enum Naming {
 }
 
 impl State {
-    /// Begins to store messages with this head. Also returns the lanes, for a caller that needs one.
+    /// Begins to store messages with this head. Also returns the lanes, for its caller.
     pub(super) fn arrival(&mut self, head: &Head) -> Result<(Arrival<'_>, &mut Producers), Code> {
         let (lane, deletion_time) = (&head.lane, self.deletion_time());
         let queue = self.queues.get_mut(&lane.address).ok_or(Code::NoSuchAddress)?;
@@ -250,7 +250,7 @@ impl Arrival<'_> {
             name: name.filter(|_| keep_s > 0),
             ..Tracking::default()
         });
-        if let Some(of) = follows.filter(|_| !self.bugs.has(Bug::RunSuccessorAtOnce)) {
+        if let Some(of) = follows.zip(name).filter(|_| !self.bugs.has(Bug::RunSuccessorAtOnce)) {
             hold_back(message, of, self.time);
         }
         jobs.track(&self.queue.address, message);
@@ -275,6 +275,11 @@ impl Arrival<'_> {
             }
         }
         let Queue { address, settings, .. } = &*self.queue;
+        // A successor that was cancelled has freed the name, although its predecessor still runs.
+        if let Some(jobs) = self.jobs.as_ref().filter(|_| options.job.is_unique) {
+            follows =
+                follows.or_else(|| jobs.tables.predecessors.get(&(address.clone(), key)).copied());
+        }
         if known.is_some() {
             self.dedup_keys.free(address, &key);
         }

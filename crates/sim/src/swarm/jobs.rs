@@ -18,7 +18,7 @@ use crate::{
     client::{
         Role,
         actor::Actor,
-        jobs::{GUEST, Ledger, MEMBER, Part, Process, ROOT, backup::Restorable},
+        jobs::{CONTRACTOR, Ledger, MEMBER, Part, Process, ROOT, backup::Restorable},
         operator::Operator,
     },
     clock::{MILLISECOND, SECOND},
@@ -37,7 +37,7 @@ const RUN_TIME_MAX: u64 = 180 * SECOND;
 const SHOWN_MAX: usize = 3;
 /// The processes after the operator.
 const LOAD: [Part; 6] =
-    [Part::Creator, Part::Creator, Part::Worker, Part::Worker, Part::Scheduler, Part::Guest];
+    [Part::Creator, Part::Creator, Part::Worker, Part::Worker, Part::Scheduler, Part::Contractor];
 
 /// State of the director.
 pub(super) struct Director {
@@ -55,12 +55,13 @@ pub(super) struct Director {
 impl Swarm {
     /// Makes this a run with jobs. Returns what the first operator has to create for it.
     pub(super) fn direct_jobs(&mut self, mix: Mix) -> Vec<AdminRequest> {
-        let principals = [MEMBER, GUEST].map(|name| (name, vec!["use:*".to_owned()], Vec::new()));
+        let principals =
+            [MEMBER, CONTRACTOR].map(|name| (name, vec!["use:*".to_owned()], Vec::new()));
         let mut requests = vec![self.add_principals(principals)];
         let mut keys = self.tenant_keys.clone();
         keys.insert(ROOT, self.keys.clone());
         let mut ledger = Ledger::new(&self.plan, &mix, keys.clone());
-        ledger.revocation = Some(self.removal_of_guest(&requests[0], keys));
+        ledger.revocation = Some(self.removal_of_contractor(&requests[0], keys));
         for (planned, groups) in self.plan.addresses.iter().zip(mix.groups) {
             requests.extend(GROUPS[..groups].iter().map(|name| {
                 AdminRequest::Group(GroupRequest::Create {
@@ -87,7 +88,7 @@ impl Swarm {
     }
 
     /// The request for the roster after that of `addition`, and the keys of its principals.
-    fn removal_of_guest(
+    fn removal_of_contractor(
         &mut self,
         addition: &AdminRequest,
         mut keys: BTreeMap<&'static str, Keys>,
@@ -97,8 +98,8 @@ impl Swarm {
         };
         let base = Roster::from_bytes(roster.clone()).expect("it was encoded here");
         let mut members = base.contents.members.clone();
-        members.remove(GUEST);
-        keys.remove(GUEST);
+        members.remove(CONTRACTOR);
+        keys.remove(CONTRACTOR);
         let random = &mut |out: &mut [u8]| self.entropy.fill(out);
         let roster =
             self.cluster_keys.master.next_roster(&[&base], members, &Rotation::None, random);
@@ -129,7 +130,7 @@ impl Swarm {
             }
         }
         if director.ledger.borrow().is_audited || self.at > RUN_TIME_MAX {
-            self.judge_jobs(&director.ledger.borrow());
+            self.check_jobs(&director.ledger.borrow());
         }
         self.job_director = Some(director);
         self.after(STEP_PAUSE, Event::CheckPhase);
@@ -167,7 +168,7 @@ impl Swarm {
             let restarts = match director.parts[index] {
                 Part::Creator => crashes(Feature::CreatorCrash) || has_new_keys,
                 Part::Worker => crashes(Feature::WorkerCrash),
-                Part::Operator | Part::Auditor | Part::Scheduler | Part::Guest => false,
+                Part::Operator | Part::Auditor | Part::Scheduler | Part::Contractor => false,
             };
             if restarts {
                 self.start_process(director, index);
@@ -224,7 +225,7 @@ impl Swarm {
         self.add_processes(director, &[Part::Auditor, Part::Worker, Part::Worker]);
     }
 
-    fn judge_jobs(&mut self, ledger: &Ledger) {
+    fn check_jobs(&mut self, ledger: &Ledger) {
         self.phase = Phase::Over;
         for problem in ledger.problems.iter().take(SHOWN_MAX) {
             self.history.violation("requests", problem.clone());

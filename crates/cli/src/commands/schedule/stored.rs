@@ -19,7 +19,9 @@ use crate::support::{
 /// Subcommands of `schedule`.
 #[derive(Clone, Debug, Subcommand)]
 pub(super) enum ScheduleCommand {
-    /// Create a schedule that ticks while no client runs, or change the one with this name
+    /// Create a schedule that ticks while no client runs, or replace the one with this name
+    ///
+    /// Options that you leave out get their defaults, also in a schedule that exists.
     Add(Box<AddArgs>),
     /// List schedules with their last and next ticks
     Ls {

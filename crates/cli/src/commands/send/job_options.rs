@@ -74,7 +74,7 @@ impl JobArgs {
 
     /// Makes sure that the job has a record. A time of its own would replace that of its address.
     pub(super) async fn require_record(&mut self, client: &SwarmMq, address: &str) -> Outcomes<()> {
-        if self.keep.is_none() && client.address_jobs(address).await?.keep_s == 0 {
+        if self.keep.is_none() && client.records_kept_for(address).await?.is_zero() {
             self.keep = Some(WAITED_FOR_KEPT);
         }
         Ok(())

@@ -38,7 +38,7 @@ impl Leader {
     }
 
     /// Lets the open batches fail whose creators have been silent for too long. The time counts on
-    /// this node's monotonic clock, and only while it leads, so no outage ends a batch (promise P2).
+    /// this node's monotonic clock, and only while it leads, so no outage ends a batch (P2).
     pub(super) fn fail_abandoned(&mut self, cx: &mut Context, led: &[ShardIndex]) {
         let (now, mut heard) = (cx.now.monotonic, BTreeMap::new());
         for index in led.iter().copied() {

@@ -105,7 +105,7 @@ impl Leader {
                 let by = schedules::editor(cx, by, &address);
                 Ok(JobEvent::ScheduleRemoved((address, key), by))
             }
-            verb => return self.answer(cx, Query::new(cx, (index, requester), by, verb)),
+            verb => return self.serve_query(cx, Query::new(cx, (index, requester), by, verb)),
         };
         match event {
             Ok(event) => self.propose(cx, index, requester, Event::from(event).into()),

@@ -44,7 +44,7 @@ impl From<Code> for Unanswered {
 
 impl Leader {
     /// Responds to a query, or lets it wait.
-    pub(super) fn answer(&mut self, cx: &mut Context, query: Query) {
+    pub(super) fn serve_query(&mut self, cx: &mut Context, query: Query) {
         let (index, mut work) = (query.index, Work::default());
         let result = match cx.shards[index].is_serving() {
             true => self.response_to(cx, &query, &mut work),
@@ -75,7 +75,7 @@ impl Leader {
 
     pub(super) fn wake(&mut self, cx: &mut Context, index: ShardIndex, wake: Wake) {
         for query in self.jobs.waiters.take(index, wake) {
-            self.answer(cx, query);
+            self.serve_query(cx, query);
         }
     }
 
@@ -86,7 +86,7 @@ impl Leader {
 
     pub(super) fn end_waits(&mut self, cx: &mut Context) {
         for query in self.jobs.waiters.take_due(cx.now.monotonic) {
-            self.answer(cx, query);
+            self.serve_query(cx, query);
         }
         match self.jobs.waiters.next_end() {
             Some(end) => cx.timers.set_by(Timer::Jobs, end),

@@ -76,9 +76,7 @@ impl State {
         let (queue, address) = (&deletion.queue, deletion.queue.address.base());
         let state = match deletion.cause {
             Cancellation | Replacement => Some(JobState::Cancelled),
-            Expiry | DeadLetterExpiry => {
-                Some(JobState::Expired).filter(|_| queue.address == address)
-            }
+            Expiry | DeadLetterExpiry => (queue.address == address).then_some(JobState::Expired),
             Loss | DeadLetterPurge => None,
             Eviction | MinimumAge => return,
             // What the other groups have settled has succeeded.

@@ -39,7 +39,8 @@ pub struct FoundRecord {
 impl State {
     /// The record of a job of `address` at `time`. `None`: the shard knows no such job.
     ///
-    /// * [`Code::NoSuchGroup`]: `group` is `None`, and the address has several without a default.
+    /// * [`Code::NoSuchGroup`]: `group` is `None`, and the address has several without a default;
+    ///   or there is neither that group nor a record of it.
     /// * Cost: O(log messages), but O(chunks + open messages) for an old id without its offset.
     pub fn find_record(
         &self,
@@ -78,6 +79,10 @@ impl State {
                 self.describe_ended(address, accepted_as, time, &mut found.info);
             }
             progress_at = self.add_attachments(address, accepted_as, &mut found);
+        }
+        let is_unknown = group.is_some_and(|it| !queue.groups.contains_key(it));
+        if found.info.state == JobState::Gone && is_unknown {
+            return Err(Code::NoSuchGroup);
         }
         let RecordInfo { state, failures, redrives, .. } = found.info;
         let parts = [id.span_id(), state as u64, failures.into(), redrives.into(), progress_at];

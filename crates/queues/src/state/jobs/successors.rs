@@ -2,7 +2,7 @@
 //! group waits for its predecessor any more. So two jobs with one name never run at once.
 
 use swarmmq_protocol::{
-    id::{Address, Offset},
+    id::{Address, DedupHash, Offset},
     limits::DELAY_MAX,
     time::WallTime,
 };
@@ -15,8 +15,12 @@ use crate::{
 };
 
 /// Delays a message that is stored at `time` until the end of the job that was accepted as `of`.
-pub(in crate::state) fn hold_back(message: &mut Message, of: Offset, time: WallTime) {
-    let follows = Some(Succession { of, due_at: message.due_at() });
+pub(in crate::state) fn hold_back(
+    message: &mut Message,
+    (of, name): (Offset, DedupHash),
+    time: WallTime,
+) {
+    let follows = Some(Succession { of, name, due_at: message.due_at() });
     message.set_tracking(Tracking { follows, ..message.tracking() });
     let timing = message
         .timing
@@ -33,9 +37,13 @@ impl State {
         of: Offset,
         facts: &mut Vec<Fact>,
     ) {
-        let Some(offset) = self.jobs.tables.successors.remove(&(address.clone(), of)) else {
+        let tables = &mut self.jobs.tables;
+        let Some((offset, name)) = tables.successors.remove(&(address.clone(), of)) else {
             return;
         };
+        if tables.predecessors.get(&(address.clone(), name)) == Some(&of) {
+            tables.predecessors.remove(&(address.clone(), name));
+        }
         // It may have been cancelled or started by hand.
         if !self.queues.get(address).is_some_and(|queue| queue.delayed.contains(offset.0)) {
             return;

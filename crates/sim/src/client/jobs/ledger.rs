@@ -42,7 +42,7 @@ pub struct Ledger {
     pub situations: BTreeMap<&'static str, u64>,
     /// The present keys of each principal.
     pub keys: BTreeMap<&'static str, Keys>,
-    /// The request that removes the guest, and the keys after it. `None`: that is done.
+    /// The request that removes the contractor, and the keys after it. `None`: that is done.
     pub revocation: Option<(AdminRequest, BTreeMap<&'static str, Keys>)>,
     /// Whether the operator is ready for the load.
     pub is_prepared: bool,

@@ -22,7 +22,7 @@ pub use self::{ledger::Ledger, process::Process};
 /// The principal of producers and workers.
 pub const MEMBER: &str = "app";
 /// The principal that the operator disables or removes.
-pub const GUEST: &str = "guest";
+pub const CONTRACTOR: &str = "contractor";
 /// The principal of the operator.
 pub const ROOT: &str = "root";
 
@@ -39,8 +39,8 @@ pub enum Part {
     Creator,
     /// Works for all groups.
     Worker,
-    /// Sets a schedule and works, as [`GUEST`].
-    Guest,
+    /// Sets a schedule and works, as [`CONTRACTOR`].
+    Contractor,
 }
 
 impl Part {
@@ -49,7 +49,7 @@ impl Part {
         match self {
             Self::Operator | Self::Auditor => ROOT,
             Self::Scheduler | Self::Creator | Self::Worker => MEMBER,
-            Self::Guest => GUEST,
+            Self::Contractor => CONTRACTOR,
         }
     }
 
@@ -60,7 +60,7 @@ impl Part {
             Self::Scheduler => schedules::set(app).await,
             Self::Creator => creator::create(app).await,
             Self::Worker => worker::start(&app),
-            Self::Guest => {
+            Self::Contractor => {
                 worker::start(&app);
                 schedules::set(app).await;
             }

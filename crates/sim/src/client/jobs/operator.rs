@@ -19,7 +19,7 @@ use swarmmq_protocol::{
 };
 
 use super::{
-    App, GUEST, backup::Backup, drafts::KEEP_S, requests::Reply, schedules, worker::group_name,
+    App, CONTRACTOR, backup::Backup, drafts::KEEP_S, requests::Reply, schedules, worker::group_name,
 };
 use crate::plan::jobs::{Feature, MAIL, ORDERS};
 
@@ -48,10 +48,10 @@ pub(super) async fn operate(app: App) {
         app.spawn(move_target(app.clone()));
     }
     if app.has(Feature::Disable) {
-        disable_guest(&app).await;
+        disable_contractor(&app).await;
     }
     if app.has(Feature::Revoke) {
-        remove_guest(&app).await;
+        remove_contractor(&app).await;
     }
     app.wait_until(app.time(app.mix().quiet_from())).await;
     if let Some(backup) = backup
@@ -162,20 +162,20 @@ async fn change_rights(app: &App, request: AdminRequest) -> Reply {
     reply
 }
 
-async fn disable_guest(app: &App) {
+async fn disable_contractor(app: &App) {
     app.wait(1000, 4000).await;
     let change = async |is_paused: bool| {
-        let name = PrincipalName::parse(GUEST).expect("a good name");
+        let name = PrincipalName::parse(CONTRACTOR).expect("a good name");
         let enable = AccessRequest::Enable { name, enabled: !is_paused };
         change_rights(app, AdminRequest::Access(enable)).await
     };
-    schedules::interrupt(app, GUEST, change).await;
+    schedules::interrupt(app, CONTRACTOR, change).await;
 }
 
-async fn remove_guest(app: &App) {
+async fn remove_contractor(app: &App) {
     app.wait(1000, 4000).await;
     let (request, keys) = app.ledger().revocation.clone().expect("it is done once");
-    let note = schedules::begin_pause(app, GUEST);
+    let note = schedules::begin_pause(app, CONTRACTOR);
     let reply = change_rights(app, request).await;
     note(Pause { begin: reply.request, end: None });
     if let Some(code) = reply.code().filter(|_| !reply.is_unsure) {

@@ -14,7 +14,7 @@ use swarmmq_protocol::{
 };
 use swarmmq_seal::attachment::Subject;
 
-use super::{App, GUEST, drafts::Draft, worker::group_name};
+use super::{App, CONTRACTOR, drafts::Draft, worker::group_name};
 
 /// Time without a handler after which no follow-up or report is under way in a healthy cluster.
 const QUIET_TIME: Duration = Duration::from_secs(3);
@@ -64,7 +64,7 @@ impl App {
             .open(&keys, &sealed.batch)
         {
             Ok(it) => Some((it.step.first().copied().unwrap_or_default(), Draft::read(&it.body).0)),
-            Err(_) if self.principal == GUEST && self.ledger().revocation.is_none() => None,
+            Err(_) if self.principal == CONTRACTOR && self.ledger().revocation.is_none() => None,
             Err(error) => {
                 self.ledger()
                     .problems

@@ -14,7 +14,7 @@ use swarmmq_protocol::{
     id::ShardId,
 };
 
-use super::{App, GUEST};
+use super::{App, CONTRACTOR};
 use crate::plan::jobs::Feature;
 
 /// How a request has ended.
@@ -92,7 +92,7 @@ impl App {
         let has_reason = |code: &Code| {
             expected.contains(code)
                 || revokes && *code == Code::KeyEnded
-                || (revokes || disables) && self.principal == GUEST
+                || (revokes || disables) && self.principal == CONTRACTOR
         };
         if let Some(code) = reply.code().filter(|code| !has_reason(code)) {
             let problem = format!(

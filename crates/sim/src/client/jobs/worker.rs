@@ -16,7 +16,7 @@ use swarmmq_protocol::{
 use swarmmq_seal::Opener;
 use swarmmq_session::consumer::{ConsumerConfig, Handout, SettleResult};
 
-use super::{App, GUEST, drafts::Draft, handler};
+use super::{App, CONTRACTOR, drafts::Draft, handler};
 use crate::{
     clock::Clock,
     plan::{
@@ -63,7 +63,9 @@ pub(super) fn group_name(index: usize) -> GroupName {
 
 pub(super) fn start(app: &App) {
     let addresses = app.mix().groups.into_iter().enumerate();
-    for (address, groups) in addresses.filter(|(it, _)| app.principal != GUEST || *it == ORDERS) {
+    for (address, groups) in
+        addresses.filter(|(it, _)| app.principal != CONTRACTOR || *it == ORDERS)
+    {
         (0..groups).for_each(|group| app.spawn(work(app.clone(), (address, group))));
     }
 }
@@ -159,7 +161,7 @@ fn begin(app: &App, (address, group): (usize, usize), arrival: Arrival) {
     let (id, options, received) = (sealed.id(), sealed.first().options().job, app.now());
     let opened = match Opener::new(&app.keys()).open_from(&app.address(address), &sealed) {
         Ok(opened) => opened,
-        Err(_) if app.principal == GUEST && app.ledger().revocation.is_none() => return,
+        Err(_) if app.principal == CONTRACTOR && app.ledger().revocation.is_none() => return,
         Err(error) => return app.ledger().problems.push(format!("{id} does not open: {error}")),
     };
     let ((mut job, depth), mut ledger) = (Draft::read(&opened.body), app.ledger());
