@@ -144,6 +144,8 @@ pub use swarmmq_protocol::{
     position::{self, Position, PositionError},
     time::{WallTime, parse_rfc3339, rfc3339},
 };
+#[doc(hidden)]
+pub use swarmmq_protocol::{job::keep_seconds, time::parse_duration};
 pub use swarmmq_seal::{
     ClientKeyring, KeyLimits, KeyringError, Keys, LoadError, OpenError, Origin, SealError, Trust,
 };

@@ -7,8 +7,7 @@ use pyo3::{
     prelude::*,
     types::{PyByteArray, PyBytes, PyDateTime, PyDelta, PyDict, PyMemoryView, PyString},
 };
-use swarmmq_client::{Bytes, Order, StartAt, WallTime};
-use swarmmq_protocol::time::parse_duration;
+use swarmmq_client::{Bytes, Order, StartAt, WallTime, parse_duration};
 
 use crate::error::invalid;
 

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use pyo3::{exceptions::PyTypeError, prelude::*, types::PyDict};
-use swarmmq_client::{self as client, Address, Code, Due, Error, Priority, ProducerOptions};
-use swarmmq_protocol::job::keep_seconds;
+use swarmmq_client::{
+    self as client, Address, Code, Due, Error, Priority, ProducerOptions, keep_seconds,
+};
 use tokio::sync::Mutex;
 
 use crate::{

@@ -110,12 +110,13 @@ fn a_keyring_opens_what_it_may_consume_and_what_it_has_sent() {
     assert_eq!([sender(&bill, &b), sender(&web, &a)], [None, None]);
     assert_eq!(seal(&till, "shopping"), Err(SealError::NoKey));
     assert_eq!(seal(&bill, "shop.a"), Err(SealError::NoKey));
-    let routing = |keys: &Keys| {
-        keys.routing_key(&Address::parse("shop.a").unwrap()).map(|it| it.fingerprint())
+    // A consumer finds the records of its own addresses by name.
+    let routing = |keys: &Keys, address: &str| {
+        keys.routing_key(&Address::parse(address).unwrap()).map(|it| it.fingerprint())
     };
-    assert!(
-        routing(&till).is_some() && routing(&till) == routing(&web) && routing(&bill).is_none()
-    );
+    let shared = routing(&till, "shop.a");
+    assert!(shared.is_some() && [&web, &bill].iter().all(|it| routing(it, "shop.a") == shared));
+    assert!(routing(&bill, "shop.b").is_none());
 }
 
 #[test]

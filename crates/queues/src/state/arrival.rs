@@ -29,7 +29,7 @@ use crate::{
     payload::{Live, Position, crc32c},
     producers::Producers,
     queue::Queue,
-    usage::Usage,
+    usage::{Usage, Usages},
 };
 
 /// What stores the new messages of one batch. Its queue is looked up once.
@@ -37,6 +37,7 @@ pub(super) struct Arrival<'a> {
     queue: &'a mut Queue,
     /// That of the batch, in memory that it shares with the queue.
     head: Arc<Head>,
+    usages: &'a mut Usages,
     dedup_keys: &'a mut DedupKeys,
     /// `None`: the data format knows no options of jobs.
     jobs: Option<&'a mut Jobs>,
@@ -90,6 +91,7 @@ impl State {
         let arrival = Arrival {
             head: queue.share(head),
             queue,
+            usages: &mut self.usages,
             dedup_keys: &mut self.dedup_keys,
             keep_s: self.jobs.tables.kept.get(&lane.address).copied().unwrap_or_default(),
             jobs: self.has_jobs.then_some(&mut self.jobs),
@@ -133,14 +135,11 @@ impl State {
         stored: Stored,
         facts: &mut Vec<Fact>,
     ) {
-        let Stored { owner, first_offset, segment, live, replaced } = stored;
+        let Stored { first_offset, segment, live, replaced, .. } = stored;
         if live.messages == 0 {
             return;
         }
-        let queue = self.queues.get_mut(address).expect("it has taken them");
         *self.live.entry(segment).or_default() += live;
-        self.usages.add(owner, Usage::of_published(live));
-        self.usages.follow_packing(queue);
         self.follow_relocations(address, first_offset);
         if !replaced.is_empty() {
             self.drop_replaced(address, replaced, facts);
@@ -165,6 +164,10 @@ impl State {
 
 impl Arrival<'_> {
     pub(super) fn finish(self) -> Stored {
+        if self.stored.live.messages > 0 {
+            self.usages.add(self.stored.owner, Usage::of_published(self.stored.live));
+            self.usages.follow_packing(self.queue);
+        }
         self.stored
     }
 
