@@ -161,4 +161,5 @@ def main():
             cluster.run("address purge backlog --yes")
 
 
-main()
+if __name__ == "__main__":
+    main()
