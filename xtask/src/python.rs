@@ -31,6 +31,7 @@ const RABBITMQ: &str = "rabbitmq-server=4.2";
 const CRON_SCRIPT: &str = "../../xtask/src/cron/judge.py";
 const TRANSFER_SCRIPT: &str = "../../bench/transfer.py";
 const JOBS_SCRIPT: &str = "../../bench/jobs.py";
+const BREADTH: &str = "../../bench/breadth";
 const BUCKET: &str = "../cli/tests/real_nodes/bucket.py";
 const SHOP: &str = "../../examples/shop";
 const SHORT_TESTS: &str = "tests/test_kombu.py tests/test_shop.py \
@@ -134,11 +135,13 @@ fn lint(tools: &Path) -> Result<(), String> {
     }
     let python = |words: &str| execute(python_of(tools).args(words.split(' ')));
     for verb in ["format --check", "check"] {
-        let files = [".", CRON_SCRIPT, TRANSFER_SCRIPT, JOBS_SCRIPT, BUCKET, SHOP].join(" ");
+        let files =
+            [".", CRON_SCRIPT, TRANSFER_SCRIPT, JOBS_SCRIPT, BREADTH, BUCKET, SHOP].join(" ");
         python(&format!("-m ruff {verb} --config pyproject.toml {files}"))?;
     }
     python("-m mypy .")?;
     python(&format!("-m mypy {CRON_SCRIPT} {TRANSFER_SCRIPT} {SHOP}"))?;
+    python(&format!("-m mypy {BREADTH}"))?;
     // It calls the older scripts beside it, which have no types.
     python(&format!("-m mypy --follow-imports=silent --allow-untyped-calls {JOBS_SCRIPT}"))?;
     python("judge/accepted.py")?;
