@@ -142,7 +142,7 @@ def _jobs() -> Iterator[Row]:
 
 
 def _fan_out() -> Iterator[Row]:
-    load = Load("receive", 3_000, groups=10)
+    load = Load("receive", 10_000, groups=10)
     for interface in LIBRARIES:
         yield Row("fan-out", interface, "groups-10", load, _nats(interface), grows="groups")
 

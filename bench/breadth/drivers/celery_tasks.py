@@ -7,10 +7,13 @@ import multiprocessing
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from celery import Celery, signals
 from load import Load
+
+_FILLING_THREADS = 8
 
 from drivers import broker, check, done, given_load, ready
 
@@ -74,8 +77,8 @@ def main(load: Load) -> None:
         done(len([task.delay(text).id for _ in range(load.count)]))
         check("stored tasks", _waiting_tasks(app, load), load.count + 1)
     else:
-        for _ in range(load.count):
-            task.delay(text)
+        with ThreadPoolExecutor(_FILLING_THREADS) as pool:
+            list(pool.map(lambda _: task.delay(text).id, range(load.count)))
         _run_worker(app, load, ran, all_ran)
         check("tasks that ran", ran.value, load.count)
         check("tasks that are left", _waiting_tasks(app, load), 0)

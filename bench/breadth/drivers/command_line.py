@@ -32,7 +32,7 @@ def enqueue(load: Load) -> int:
     if load.body_bytes > _LINE_BYTES_MAX:
         Path("body").write_bytes(load.body())
         ready()
-        _swarmmq("send", load.address, "--file", "body", "--count", load.count, *options)
+        _swarmmq("send", load.address, *["--file", "body"] * load.count, *options)
     else:
         lines = (load.body() + b"\n") * load.count
         ready()
