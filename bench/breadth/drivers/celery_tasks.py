@@ -13,9 +13,9 @@ from typing import Any
 from celery import Celery, signals
 from load import Load
 
-_FILLING_THREADS = 8
-
 from drivers import broker, check, done, given_load, ready
+
+_FILLING_THREADS = 8
 
 
 def _app(load: Load) -> Any:
