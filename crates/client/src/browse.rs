@@ -138,7 +138,7 @@ impl SwarmMq {
                 Err(Error::Open { id, .. }) => Ok(id.clone()),
                 Err(error) => Err(error.clone()),
             };
-            let contents = contents.into_iter().map(|it| Ok((id_of(&it)?, it)));
+            let contents = contents.into_iter().map(|(_, it)| Ok((id_of(&it)?, it)));
             let contents: BTreeMap<_, _> = contents.collect::<Result<_, Error>>()?;
             let read = first.content_at..if is_end { Offset(u64::MAX) } else { next };
             let passed = left.iter().take_while(|it| read.contains(&it.content_at)).count();

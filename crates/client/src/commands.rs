@@ -46,10 +46,13 @@ pub(crate) enum Command {
         done: Option<oneshot::Sender<()>>,
     },
     OpenConsumer(Box<Subscription>),
-    /// The wildcards of a consumer stand for these addresses now.
+    /// A consumer should subscribe to these addresses below its wildcards.
     Matched {
         number: u64,
         addresses: BTreeSet<Address>,
+        /// Places to keep free for further ones.
+        spare: usize,
+        reply: oneshot::Sender<Admission>,
     },
     /// A consumer has begun a batch of settlements.
     Settle {
@@ -65,6 +68,8 @@ pub(crate) enum Command {
         number: u64,
         slots: u32,
     },
+    /// The worker of this consumer starts only jobs that have their leases, so it can hold runs.
+    AllowRuns(u64),
     /// The program begins a message of this consumer, and follows its lease.
     FollowLease {
         number: u64,
@@ -90,6 +95,18 @@ pub(crate) enum Command {
     Time(oneshot::Sender<crate::WallTime>),
     Close {
         done: oneshot::Sender<()>,
+    },
+}
+
+/// What has become of the addresses of [`Command::Matched`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// Each has a subscription.
+    Complete,
+    /// Some have to wait for a place.
+    Crowded {
+        /// The gateway knows the request for the addresses at which messages wait.
+        can_search: bool,
     },
 }
 
@@ -188,9 +205,9 @@ pub(crate) struct Settlement {
 /// Receives the result of a request.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
-/// Result of one peek request: messages or their errors, the next offset, and whether the shard
-/// ends there.
-pub(crate) type Page = (Vec<Result<Seen, Error>>, Offset, bool);
+/// Result of one peek request: messages or their errors, each with its offset, then the next offset
+/// and whether the shard ends there.
+pub(crate) type Page = (Vec<(Offset, Result<Seen, Error>)>, Offset, bool);
 
 /// A pending request with the receiver of its result.
 pub(crate) enum Request {

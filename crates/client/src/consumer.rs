@@ -209,6 +209,11 @@ impl Consumer {
         let _gone = self.commands.send(Command::JobSlots { number: self.number, slots }).is_err();
     }
 
+    pub(crate) fn allow_runs(&self) {
+        // If the driver has ended, no more messages come.
+        let _gone = self.commands.send(Command::AllowRuns(self.number)).is_err();
+    }
+
     /// Notifies the driver that the program waits, so that it fetches a message.
     fn wait(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {

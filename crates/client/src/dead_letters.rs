@@ -83,10 +83,9 @@ impl SwarmMq {
             messages_max: 1,
             bytes_max: FRAME_BYTES_MAX as u32 / 4,
         };
-        let (messages, next, _) =
-            self.call(self.deadline, |reply| Request::Peek(peek, reply)).await?;
-        let is_it = next.0 == letter.info.offset.0 + 1;
-        messages.into_iter().next().filter(|_| is_it).transpose()
+        let (messages, ..) = self.call(self.deadline, |reply| Request::Peek(peek, reply)).await?;
+        let found = messages.into_iter().find(|(offset, _)| *offset == letter.info.offset);
+        found.map(|(_, seen)| seen).transpose()
     }
 
     /// Selects dead letters of `address` to redrive: to `to_group`, or each to the group that gave

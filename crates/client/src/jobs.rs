@@ -2,7 +2,7 @@
 //! and settles what it decides. What is left for its caller is to run handlers.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     future::poll_fn,
     pin::Pin,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use swarmmq_protocol::id::MessageId;
+use swarmmq_protocol::{frame::SettleAction, id::MessageId};
 use swarmmq_session::worker::{Action, CancelCause, JobId, Settlement, Worker, WorkerConfig};
 use tokio::{
     sync::mpsc,
@@ -100,6 +100,9 @@ pub struct Jobs {
     clock: Clock,
     worker: Worker,
     messages: BTreeMap<JobId, Arc<Received>>,
+    /// Jobs whose follow-ups or results are not stored yet. They keep their slots, so that those
+    /// of the next job cannot overtake them.
+    completing: BTreeSet<JobId>,
     /// Bounded by the leases: each has two extensions a second.
     news: mpsc::UnboundedReceiver<(JobId, JobNews)>,
     news_sender: mpsc::UnboundedSender<(JobId, JobNews)>,
@@ -117,12 +120,14 @@ impl Consumer {
     /// functions of another language.
     pub fn jobs(self, config: WorkerConfig) -> Jobs {
         self.set_job_slots(config.slots);
+        self.allow_runs();
         let (news_sender, news) = mpsc::unbounded_channel();
         Jobs {
             clock: self.clock,
             source: Source::Open { consumer: self, is_exhausted: false },
             worker: Worker::new(config),
             messages: BTreeMap::new(),
+            completing: BTreeSet::new(),
             news,
             news_sender,
             settling: FuturesUnordered::new(),
@@ -192,6 +197,9 @@ impl Jobs {
                 }
             }
             if let Poll::Ready(Some(settled)) = self.settling.poll_next_unpin(context) {
+                if let JobEvent::Settled { job, .. } = &settled {
+                    self.completing.remove(job);
+                }
                 return Poll::Ready(settled);
             }
             match self.poll_source(context) {
@@ -237,9 +245,22 @@ impl Jobs {
                 message.follow_lease(Follower::Job(channel));
             }
             Action::RequestStart => message.request_start(),
+            Action::GiveBack => {
+                let (id, pending) = (message.id, message.settle(SettleAction::Release, ""));
+                // It went back with the rest of its run.
+                let is_back = |error| if error == Error::LeaseLost { Ok(()) } else { Err(error) };
+                let ended = move |result: Result<(), Error>| JobEvent::Settled {
+                    job,
+                    id,
+                    result: result.or_else(is_back),
+                };
+                self.settling.push(pending.map(ended).boxed());
+                self.messages.remove(&job);
+            }
             Action::Settle(Settlement { action, reason }) => {
                 let id = message.id;
                 let pending = message.settle(action, &reason);
+                self.completing.extend(pending.is_completion().then_some(job));
                 self.settling
                     .push(pending.map(move |result| JobEvent::Settled { job, id, result }).boxed());
                 self.messages.remove(&job);
@@ -260,7 +281,7 @@ impl Jobs {
                 }
             }
             Source::Open { consumer, is_exhausted } => {
-                if *is_exhausted || !self.worker.wants_message() {
+                if *is_exhausted || !self.worker.wants_message(self.completing.len()) {
                     return Poll::Pending;
                 }
                 match ready!(consumer.poll_next_unpin(context)).unwrap_or(Err(Error::Closed)) {

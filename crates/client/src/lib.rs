@@ -112,6 +112,7 @@ mod spans;
 mod subscribe_options;
 mod subscribing;
 mod tasks;
+mod wildcards;
 mod worker;
 
 pub use bytes::Bytes;

@@ -196,7 +196,7 @@ impl Peeking {
             messages.truncate(self.left);
             self.left -= messages.len();
             if !messages.is_empty() {
-                return Ok(Some(messages));
+                return Ok(Some(messages.into_iter().map(|(_, seen)| seen).collect()));
             }
             empty_pages += 1;
         }
@@ -262,7 +262,11 @@ mod tests {
         let Some(Command::Request(Request::Peek(peek, reply), _)) = inbox.recv().await else {
             panic!()
         };
-        let messages = vec![Err(Error::Open { id: "x".into(), error: OpenError::Forged }); page.0];
+        let messages =
+            vec![
+                (peek.from_offset, Err(Error::Open { id: "x".into(), error: OpenError::Forged }));
+                page.0
+            ];
         reply.send(Ok((messages, Offset(page.1), page.2))).unwrap();
         peek
     }

@@ -423,6 +423,13 @@ enum Pending {
     Ended(Result<(), SettleError>),
 }
 
+impl PendingAck {
+    /// Whether it also stores follow-ups or a result.
+    pub(crate) fn is_completion(&self) -> bool {
+        matches!(self.outcome, Pending::Completion(_))
+    }
+}
+
 impl Future for PendingAck {
     type Output = Result<(), SettleError>;
 

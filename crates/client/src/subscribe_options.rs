@@ -82,7 +82,8 @@ pub struct SubscribeOptions {
     /// `None` (default) adapts to the program's pace, up to [`SubscribeOptions::credit_messages`].
     /// A program with long jobs gets one message at a time, and the group's other consumers get the
     /// rest. `Some(0)` always fetches one at a time, even for a fast program that works on many
-    /// messages at once. [`Consumer::run`] ignores this, and fetches one for each free job slot.
+    /// messages at once. With any number, [`Consumer::run`] fetches one for each free job slot, and
+    /// no run of short jobs. For several addresses it counts for all of them together.
     pub prefetch: Option<u32>,
     /// Largest number of encrypted bytes held at a time. Default 8 MiB. The last message may exceed
     /// the limit.

@@ -1,10 +1,8 @@
 //! Subscribes to one address, to several, or to all below a wildcard.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::try_join_all;
 use swarmmq_admin::{
     group::{GroupRequest, Lifetime},
     request::AdminRequest,
@@ -16,15 +14,14 @@ use swarmmq_protocol::{
 };
 
 use crate::{
-    Consumer, DeathToken, Error, SubscribeOptions, SwarmMq,
-    commands::{Command, Request},
-    parse_address, parse_group,
+    Consumer, DeathToken, Error, SubscribeOptions, SwarmMq, commands::Request, parse_address,
+    parse_group, wildcards::Watcher,
 };
 
-/// Pause between two requests for the addresses below a wildcard. Their messages wait meanwhile.
-const MATCH_PAUSE: Duration = Duration::from_millis(500);
 /// So many addresses below its wildcards a consumer subscribes to at once, as a rule.
 const MATCHED_AT_ONCE: usize = 64;
+/// Groups that are created at a time.
+const CREATIONS_MAX: usize = 64;
 
 impl SwarmMq {
     /// Joins a group of an address and creates the group if it does not exist. Returns when the
@@ -54,7 +51,7 @@ impl SwarmMq {
     /// rules for all of `shop`.
     ///
     /// Cost: one subscription for each address, of which a client can have 1,024. With a permanent
-    /// group, further addresses below a wildcard take turns with those that have no messages.
+    /// group, the nodes say at which further addresses messages wait, and those get their turns.
     ///
     /// ```
     /// # use swarmmq_client::{Message, SubscribeOptions};
@@ -98,16 +95,19 @@ impl SwarmMq {
         {
             let start = options.start.take();
             let plain = named.iter().filter(|address| options.create && !address.is_wildcard());
-            for address in plain.chain(&matched) {
-                self.ensure_group(address, &group, start, &options).await?;
+            for some in Vec::from_iter(plain.chain(&matched)).chunks(CREATIONS_MAX) {
+                let create = |address| self.ensure_group(address, &group, start, &options);
+                try_join_all(Vec::from_iter(some.iter().copied().map(create))).await?;
             }
         }
         let client = self.on_next_task();
         let token = DeathToken::new(&self.requesters.principal);
+        let is_large = matched.len() > MATCHED_AT_ONCE;
         let mut consumer =
             Consumer::join(client.commands.clone(), (named, matched), options, token).await?;
         if !wildcards.is_empty() {
-            consumer.watch(|number| watch(client.detached(), number, wildcards));
+            let (client, id) = (client.detached(), token.consumer);
+            consumer.watch(|number| Watcher { client, number, id, group, wildcards }.run(is_large));
         }
         Ok(consumer)
     }
@@ -187,17 +187,5 @@ impl SwarmMq {
             result => result,
         }
         .map(drop)
-    }
-}
-
-/// Keeps telling the driver which addresses the wildcards of consumer `number` stand for.
-async fn watch(client: SwarmMq, number: u64, wildcards: Vec<Address>) {
-    while !client.commands.is_closed() {
-        tokio::time::sleep(MATCH_PAUSE).await;
-        match client.matching(&wildcards).await {
-            // An error means that the client has ended, and so does the loop.
-            Ok(addresses) => drop(client.commands.send(Command::Matched { number, addresses })),
-            Err(error) => tracing::warn!(%error, "cannot list new addresses; their messages wait"),
-        }
     }
 }

@@ -232,7 +232,9 @@ impl Consumer {
     ///   [`JoinSet`], so that they are cancelled with it. Blocking code cannot be cancelled.
     /// * A message that cannot be decrypted is logged, and settled as
     ///   [`SubscribeOptions::unopened`](crate::SubscribeOptions::unopened) says.
-    /// * The worker fetches one message for each job that it can start, within the
+    /// * While jobs end within 25 ms, the worker holds about 10 ms of further ones. If they have
+    ///   to wait, they go back without a failed attempt.
+    /// * Otherwise it fetches one message for each job that it can start, within the
     ///   [credit](crate::SubscribeOptions::credit_messages) of the consumer. Messages that earlier
     ///   calls of [`Consumer::next`] have fetched ahead are not isolated after a crash.
     /// * Panics if `concurrency` is 0.

@@ -32,6 +32,8 @@ impl Features {
     pub const KEY_SCHEME_2: Self = Self(2);
     /// The client wants the signatures of the nodes' identity keys in its `Welcome`.
     pub const NODE_SIGNATURES: Self = Self(4);
+    /// The node takes a [`Withdraw`](crate::frame::Withdraw).
+    pub const WITHDRAWAL: Self = Self(8);
 
     /// Whether these include all of `wanted`.
     pub fn has(self, wanted: Self) -> bool {

@@ -406,7 +406,7 @@ impl ServerHandshake {
         Self {
             hello: ServerHello {
                 version: *PROTOCOL_VERSIONS.end(),
-                features: Features::THIS_BUILD,
+                features: Features(Features::THIS_BUILD.0 | Features::WITHDRAWAL.0),
                 message_bytes_max: SEALED_BYTES_MAX as u32,
                 cluster,
                 node,
@@ -718,7 +718,8 @@ mod tests {
     #[test]
     fn a_later_client_gets_the_common_version_and_others_learn_what_to_upgrade() {
         let hello = greet(1..=9, 1).unwrap();
-        assert_eq!((hello.version, hello.features), (2, Features::PROOF_OF_DEATH));
+        let features = Features(Features::PROOF_OF_DEATH.0 | Features::WITHDRAWAL.0);
+        assert_eq!((hello.version, hello.features), (2, features));
         let refusal = |versions| greet(versions, 1).unwrap_err().to_string();
         assert!(refusal(8..=9).ends_with("8 to 9, and the node 2 to 2: upgrade the nodes"));
         assert!(refusal(1..=1).ends_with("upgrade the client, which is of release 0.1.0"));

@@ -56,7 +56,7 @@ def some(*values):
 def handshake():
     private, admission, client_nonce, server_nonce, binding = (bytes(range(start, start + 32)) for start in (0, 0x20, 0x40, 0x80, 0xC0))
     client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 2, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
-    server_hello = pack(">HQI", 2, 0, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
+    server_hello = pack(">HQI", 2, 8, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
     h = hashlib.sha256(client_hello + server_hello + binding).digest()
     signing = Ed25519PrivateKey.from_private_bytes(hmac.digest(private, b"swarmmq/sign/v1", "sha256"))
     client_proof = signing.sign(name("swarmmq/auth/client/v1") + h) + hmac.digest(admission, b"swarmmq/fingerprint/v1", "sha256")[:4]
@@ -110,6 +110,8 @@ def jobs(sealed):
         ("verb: Schedule(", 16, address, digest),
         ("address: None, after: None", 17, none, none),
         ("after: Some(", 17, some(address), some(address, digest)),
+        ("after: None, waits: false", 19, "shop.>", group, batch, none, 0),
+        ("), waits: true", 19, "shop.>", group, batch, some(address), 1),
     ]
     bare, times = (0, [], 0, 0, (none,) * 5, 7, none, none, [], none), (some(TIME_MS),) * 3
     full = (1, [(TIME_MS, "no stock")], 2, 1, some(batch), times, some(9), 7, some(sealed), some(sealed), [sealed], some(sealed))
@@ -130,6 +132,7 @@ def jobs(sealed):
         ("schedules: [], next: None", 17, [], none),
         ("state: Revoked", 17, kept, some(address, digest)),
         ("Address(None)", 18, none),
+        ("shards: 16", 19, [address], 16),
     ]
     return [
         *((f"Admin {label}", 0x30, compact(b"\xa0", 3, *values)) for label, *values in requests),

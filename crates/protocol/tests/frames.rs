@@ -287,6 +287,7 @@ fn examples() -> Vec<(u64, Frame)> {
     frames
         .into_iter()
         .chain(pull_examples())
+        .chain([Frame::Withdraw(swarmmq_protocol::frame::Withdraw { subscription: 1 })])
         .zip(1..)
         .map(|(frame, request)| (request, frame))
         .collect()

@@ -8,7 +8,10 @@ use std::{
     mem,
     os::{fd::AsRawFd, unix::net::UnixStream},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     task::{Context, Poll, Wake, Waker},
 };
 
@@ -136,6 +139,32 @@ impl Wake for Waiters {
         let all = mem::take(&mut *lock(&self.0));
         for (tokens, token) in all {
             tokens.push(token);
+        }
+    }
+}
+
+/// Wakes one task of Python, unless that is going to run anyway.
+pub(crate) struct Bell {
+    tokens: Arc<Tokens>,
+    token: u64,
+    is_due: AtomicBool,
+}
+
+impl Bell {
+    pub(crate) fn new(mailbox: &Mailbox, token: u64) -> Arc<Self> {
+        Arc::new(Self { tokens: Arc::clone(&mailbox.0), token, is_due: AtomicBool::new(false) })
+    }
+
+    /// While the task is due, nothing else wakes it.
+    pub(crate) fn set_due(&self, is_due: bool) {
+        self.is_due.store(is_due, SeqCst);
+    }
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        if !self.is_due.swap(true, SeqCst) {
+            self.tokens.push(self.token);
         }
     }
 }

@@ -1,9 +1,8 @@
 //! The worker of the Rust client, for handlers that Python runs.
 
 use std::{
-    future::poll_fn,
     sync::{Arc, Mutex},
-    task::{Poll, ready},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -12,7 +11,8 @@ use swarmmq_client::{CancelCause, Error, JobEvent, JobId, Jobs, Settlement, Work
 
 use crate::{
     arguments::{Value, optional_duration},
-    call::{Call, lock},
+    call::{Bell, Mailbox, lock},
+    error::exception,
     message::Message,
     runtime::{Owned, Runtime},
 };
@@ -27,6 +27,8 @@ pub(crate) struct Working {
     jobs: Jobs,
     /// The program has closed the consumer.
     is_closed: bool,
+    /// Of the task that runs the handlers, from its first step on.
+    bell: Option<Arc<Bell>>,
 }
 
 impl Working {
@@ -34,6 +36,38 @@ impl Working {
     pub(crate) fn close(&mut self) {
         self.is_closed = true;
         self.jobs.stop_now();
+    }
+
+    /// All events that there are now. `None`: the worker has ended.
+    fn advance(
+        &mut self,
+        runtime: &'static Runtime,
+        waker: &Waker,
+    ) -> Result<Option<Vec<Event>>, Error> {
+        let mut events = Vec::new();
+        while let Poll::Ready(event) = self.jobs.poll_next(&mut Context::from_waker(waker)) {
+            events.push(match event {
+                JobEvent::Start { job, message, .. } => {
+                    let message = Some(Message::received(runtime, message));
+                    Event { message, ..Event::new("start", job, String::new()) }
+                }
+                JobEvent::Cancel(job, cause) => Event::new("cancel", job, describe(cause)),
+                JobEvent::Abandon(job) => Event::new("abandon", job, String::new()),
+                JobEvent::Settled { id, result: Err(error), .. } => {
+                    Event::warning(format!("settlement of job {id} not confirmed: {error}"))
+                }
+                JobEvent::Skipped(error) => Event::warning(format!("message skipped: {error}")),
+                JobEvent::Settled { .. } | JobEvent::Deadline(..) => continue,
+                // The next call gets the end again.
+                JobEvent::Ended(_) if !events.is_empty() => {
+                    waker.wake_by_ref();
+                    break;
+                }
+                JobEvent::Ended(Ok(())) if self.is_closed => return Err(Error::Closed),
+                JobEvent::Ended(result) => return result.map(|()| None),
+            });
+        }
+        Ok(Some(events))
     }
 }
 
@@ -77,7 +111,7 @@ pub(crate) fn config(slots: u32, grace: f64, job_timeout: Option<f64>) -> Worker
 
 impl Worker {
     pub(crate) fn new(runtime: &'static Runtime, shared: &SharedJobs, jobs: Jobs) -> Self {
-        *lock(shared) = Some(Working { jobs, is_closed: false });
+        *lock(shared) = Some(Working { jobs, is_closed: false, bell: None });
         Self(Owned::new(runtime, Arc::clone(shared)))
     }
 
@@ -88,43 +122,28 @@ impl Worker {
         Ok(())
     }
 
+    /// Its caller lets [`Worker::advance`] follow, which saves a wake-up through the kernel.
     fn finish(&self, job: u64, result: Settlement) -> PyResult<()> {
-        self.change(|jobs| jobs.finish(JobId(job), result))
+        if let Some(Working { jobs, bell, .. }) = &mut *lock(self.0.get()?) {
+            bell.iter().for_each(|bell| bell.set_due(true));
+            jobs.finish(JobId(job), result);
+        }
+        Ok(())
     }
 }
 
 #[pymethods]
 impl Worker {
-    /// Its result is `None` when the worker has ended.
-    fn next(&self) -> PyResult<Call> {
-        let (shared, runtime) = (Arc::clone(self.0.get()?), self.0.runtime);
-        let next = poll_fn(move |context| {
-            let mut working = lock(&shared);
-            let Some(Working { jobs, is_closed }) = &mut *working else {
-                return Poll::Ready(Err(Error::Closed));
-            };
-            loop {
-                let event = match ready!(jobs.poll_next(context)) {
-                    JobEvent::Start { job, message, .. } => {
-                        let message = Some(Message::received(runtime, message));
-                        Event { message, ..Event::new("start", job, String::new()) }
-                    }
-                    JobEvent::Cancel(job, cause) => Event::new("cancel", job, describe(cause)),
-                    JobEvent::Abandon(job) => Event::new("abandon", job, String::new()),
-                    JobEvent::Settled { id, result: Err(error), .. } => {
-                        Event::warning(format!("settlement of job {id} not confirmed: {error}"))
-                    }
-                    JobEvent::Skipped(error) => Event::warning(format!("message skipped: {error}")),
-                    JobEvent::Settled { .. } | JobEvent::Deadline(..) => continue,
-                    JobEvent::Ended(Ok(())) if *is_closed => {
-                        return Poll::Ready(Err(Error::Closed));
-                    }
-                    JobEvent::Ended(result) => return Poll::Ready(result.map(|()| None)),
-                };
-                return Poll::Ready(Ok(Some(event)));
-            }
+    /// Returns all that Python has to do now, or `None` when the worker has ended. `mailbox` gets
+    /// `token` when there is more. Call it also after the end of a job.
+    fn advance(&self, mailbox: &Mailbox, token: u64) -> PyResult<Option<Vec<Event>>> {
+        let _entered = self.0.runtime.handle.enter();
+        let events = lock(self.0.get()?).as_mut().ok_or(Error::Closed).and_then(|working| {
+            let bell = Arc::clone(working.bell.get_or_insert_with(|| Bell::new(mailbox, token)));
+            bell.set_due(false);
+            working.advance(self.0.runtime, &Waker::from(bell))
         });
-        Ok(Call::new(runtime, next))
+        events.map_err(|error| exception(&error))
     }
 
     fn ack(&self, job: u64) -> PyResult<()> {

@@ -65,7 +65,7 @@ class _LoopMailbox:
         self.mailbox = Mailbox()
         self.waiting: dict[int, asyncio.Future[None]] = {}
         self._is_watching = False
-        loop.add_reader(self.mailbox.fileno(), self._wake)
+        loop.add_reader(self.mailbox.fileno(), self._on_readable)
 
     def watch(self) -> None:
         """Logs the warnings of clients for as long as any task waits."""
@@ -78,11 +78,14 @@ class _LoopMailbox:
         log_warnings()
         self.watch()
 
-    def _wake(self) -> None:
+    def _on_readable(self) -> None:
         for token in self.mailbox.take():
-            woken = self.waiting.get(token)
-            if woken is not None and not woken.done():
-                woken.set_result(None)
+            self.wake(token)
+
+    def wake(self, token: int) -> None:
+        woken = self.waiting.get(token)
+        if woken is not None and not woken.done():
+            woken.set_result(None)
 
 
 class _HasNativeClient(Protocol):
@@ -139,6 +142,28 @@ async def wait(call: Call[T], *, keep: bool = False) -> T:
     finally:
         if not keep:
             call.cancel()
+
+
+class Wakeups:
+    """Lets one task wait for a native object that has `mailbox` and `token`, or for `wake`."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._own = _loop_mailbox(self._loop)
+        self.mailbox = self._own.mailbox
+        self.token = next(_tokens)
+
+    def next(self) -> asyncio.Future[None]:
+        """No `await` may lie between the last look at the object and this call."""
+        woken = self._own.waiting[self.token] = self._loop.create_future()
+        self._own.watch()
+        return woken
+
+    def wake(self) -> None:
+        self._own.wake(self.token)
+
+    def close(self) -> None:
+        self._own.waiting.pop(self.token, None)
 
 
 class _Closing(Protocol):

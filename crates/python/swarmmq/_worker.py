@@ -22,7 +22,7 @@ from . import _native
 from ._native import Message
 from ._threads import JobCancelled as JobCancelled
 from ._threads import Threads
-from ._waiting import log, wait
+from ._waiting import Wakeups, log
 from .errors import Error, InvalidError
 from .options import Duration
 
@@ -33,6 +33,7 @@ M = TypeVar("M", bound=Message)
 _ABANDONED_MAX = 100
 # No event loop can wait for a `threading.Event`.
 _STOP_POLL_SECONDS = 0.05
+_UNFINISHED_WORK = (CoroutineType, GeneratorType, AsyncGeneratorType)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -176,7 +177,7 @@ def _seconds(name: str, duration: Duration) -> float:
     return seconds
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _Job:
     message: Message
     task: asyncio.Task[BaseException | None]
@@ -208,6 +209,7 @@ class _Worker:
         self._abandoned: set[int] = set()
 
     async def run(self, stopped: Callable[[], Awaitable[object]]) -> None:
+        self._wakeups = Wakeups()
         stopping = asyncio.ensure_future(stopped())
         stopping.add_done_callback(lambda _: self._native.stop())
         try:
@@ -220,30 +222,34 @@ class _Worker:
             raise
         finally:
             stopping.cancel()
+            self._wakeups.close()
             self._native.close()
 
     async def _serve(self, is_ending: bool = False) -> None:
-        while event := await wait(self._native.next()):
-            if message := event.message:
-                task = asyncio.ensure_future(self._handle(message))
-                self._jobs[event.job] = _Job(message, task)
-                task.add_done_callback(functools.partial(self._on_done, event.job))
-            elif event.kind == "warning":
-                log.warning("%s", event.text)
-            elif event.kind == "cancel":
-                self._cancel(event.job, event.text)
-            else:
-                message_id = self._jobs[event.job].message.id
-                log.warning(
-                    "job %s was cancelled and has not ended; it is abandoned, "
-                    "and may run beside its next attempt",
-                    message_id,
-                )
-                self._abandoned.add(event.job)
-                if len(self._abandoned) > _ABANDONED_MAX and not is_ending:
-                    raise RuntimeError(
-                        f"more than {_ABANDONED_MAX} cancelled handlers have not ended"
-                    )
+        wakeups, loop = self._wakeups, asyncio.get_running_loop()
+        while (events := self._native.advance(wakeups.mailbox, wakeups.token)) is not None:
+            for event in events:
+                if (message := event.message) is not None:
+                    number, task = event.job, loop.create_task(self._handle(message))
+                    self._jobs[number] = _Job(message, task)
+                    task.add_done_callback(functools.partial(self._on_done, number))
+                elif event.kind == "warning":
+                    log.warning("%s", event.text)
+                elif event.kind == "cancel":
+                    self._cancel(event.job, event.text)
+                else:
+                    self._abandon(event.job)
+            if len(self._abandoned) > _ABANDONED_MAX and not is_ending:
+                raise RuntimeError(f"more than {_ABANDONED_MAX} cancelled handlers have not ended")
+            await wakeups.next()
+
+    def _abandon(self, number: int) -> None:
+        log.warning(
+            "job %s was cancelled and has not ended; it is abandoned, "
+            "and may run beside its next attempt",
+            self._jobs[number].message.id,
+        )
+        self._abandoned.add(number)
 
     async def _handle(self, message: Message) -> BaseException | None:
         """Returns how the handler failed. Even `sys.exit` fails only this job."""
@@ -255,9 +261,9 @@ class _Worker:
                 # An ordinary function has done its work by now.
                 started: object = self._handler(self._wrap(message))
                 result = await started if inspect.isawaitable(started) else started
-                if inspect.iscoroutine(result):
-                    result.close()
-                if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
+                if isinstance(result, _UNFINISHED_WORK):
+                    if isinstance(result, CoroutineType):
+                        result.close()
                     raise TypeError("the handler returned work that has not run")
         except (KeyboardInterrupt, GeneratorExit):
             raise
@@ -273,6 +279,7 @@ class _Worker:
             log.warning("job %s cancelled: %s", job.message.id, why)
 
     def _on_done(self, number: int, task: asyncio.Task[BaseException | None]) -> None:
+        self._wakeups.wake()
         message = self._jobs.pop(number).message
         was_cancelled = number in self._cancelled
         self._cancelled.discard(number)

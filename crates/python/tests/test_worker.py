@@ -390,3 +390,37 @@ def test_sigterm_lets_the_running_job_finish(client: Client, start: Start, progr
     process.send_signal(signal.SIGTERM)
     assert (process.communicate(), process.returncode) == (("", ""), 0)
     assert lag(client, "jobs") == 1
+
+
+QUICK_JOBS = """
+    import asyncio, os, time
+    from swarmmq import aio
+    async def handle(job):
+        if job.body == b"500":
+            print("special")
+            {special}
+    async def main():
+        await (await (await aio.connect()).subscribe("jobs")).run(handle)
+    asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("special", ["os._exit(1)", "time.sleep(600)"])
+def test_a_job_that_kills_or_blocks_its_process_costs_its_run_no_attempt(
+    client: Client, start: Start, special: str
+) -> None:
+    producer = client.producer()
+    for pending in [producer.enqueue("jobs", str(number)) for number in range(1000)]:
+        pending.result()
+    assert line(start(QUICK_JOBS.format(special=special))) == "special"
+
+    is_killed = special.startswith("os")
+    expected = dict.fromkeys(range(501, 1000), 1) | ({500: 2} if is_killed else {})
+    consumer, attempts = client.subscribe("jobs"), {}
+    for _ in expected:
+        # Within a lease, which would return them too.
+        received = consumer.receive(20)
+        assert received is not None
+        attempts[int(received.body)] = received.attempt
+        received.ack_later()
+    assert attempts == expected

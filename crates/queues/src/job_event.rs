@@ -177,6 +177,8 @@ pub enum JobFact {
     Record(Offset),
     /// A message with this name has arrived. `apply` does not tell that; its shard can.
     Name(DedupHash),
+    /// Messages of this address may be ready. Only a shard tells that, and only on request.
+    Ready(Address),
     /// This batch has begun or ended.
     Batch(BatchId),
     /// This stream has new items.

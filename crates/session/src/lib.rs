@@ -17,7 +17,6 @@ pub mod gateway_selection;
 pub mod keepalive;
 mod lane;
 pub mod latency_reports;
-mod prefetch;
 pub mod producer;
 pub mod producer_connections;
 pub mod quorum_search;

@@ -113,6 +113,8 @@ pub enum Action {
     Abandon,
     /// Settle its message. The worker has forgotten the job.
     Settle(Settlement),
+    /// Release its message, whose handler was not called. The worker has forgotten the job.
+    GiveBack,
 }
 
 #[derive(Debug)]
@@ -195,8 +197,10 @@ impl Worker {
 
     /// Whether it takes another message. After the stop it does, and gives it back: it was
     /// requested before, and another worker can start it now.
-    pub fn wants_message(&self) -> bool {
-        self.is_stopping() || self.jobs.len() < self.rules.config.slots as usize
+    ///
+    /// * `occupied`: slots of jobs that it has forgotten, and whose end is not stored yet.
+    pub fn wants_message(&self, occupied: usize) -> bool {
+        self.is_stopping() || self.jobs.len() + occupied < self.rules.config.slots as usize
     }
 
     /// Whether it starts no more jobs.
@@ -289,7 +293,7 @@ impl Worker {
                 Step::Wait(until) => self.schedule(id, until),
                 Step::Act(action) => {
                     // Any other job stays due, since one action can lead to the next.
-                    if matches!(action, Action::Settle(_)) {
+                    if matches!(action, Action::Settle(_) | Action::GiveBack) {
                         self.due.pop_first();
                         self.jobs.remove(&id);
                     }
@@ -317,7 +321,9 @@ impl Worker {
 impl Job {
     fn step(&mut self, now: Instant, rules: &mut Rules) -> Step {
         match &mut self.stage {
-            Stage::Fetched(_) | Stage::Begun(_) if rules.stop_at.is_some() => give_back(),
+            Stage::Fetched(_) | Stage::Begun(_) if rules.stop_at.is_some() => {
+                Step::Act(Action::GiveBack)
+            }
             Stage::Fetched(gate) => {
                 self.stage = Stage::Begun(*gate);
                 Step::Act(Action::Begin)
@@ -326,7 +332,7 @@ impl Job {
                 let times = match self.lease {
                     Lease::NotReported => return Step::Wait(None),
                     Lease::Held(times) if now < times.end => times,
-                    Lease::Held(_) | Lease::Ended => return give_back(),
+                    Lease::Held(_) | Lease::Ended => return Step::Act(Action::GiveBack),
                 };
                 if now >= times.certain_until {
                     return Step::Wait(Some(times.end));
@@ -334,7 +340,7 @@ impl Job {
                 match gate.poll(now, &mut rules.slowness) {
                     Passage::Request => Step::Act(Action::RequestStart),
                     Passage::Wait(until) => Step::Wait(earliest([until, Some(times.end)])),
-                    Passage::GiveUp => give_back(),
+                    Passage::GiveUp => Step::Act(Action::GiveBack),
                     Passage::Start => {
                         self.stage = Stage::Running { since: now };
                         self.deadline = times.deadline;
@@ -392,10 +398,6 @@ impl Job {
             None => Step::Wait(earliest(causes.map(|cause| Some(cause?.0)))),
         }
     }
-}
-
-fn give_back() -> Step {
-    Step::Act(Action::Settle(Settlement::RELEASE))
 }
 
 fn earliest(times: impl IntoIterator<Item = Option<Instant>>) -> Option<Instant> {

@@ -41,10 +41,10 @@ fn running(config: WorkerConfig) -> (Worker, JobId) {
 fn the_result_of_a_handler_settles_its_message_and_frees_its_slot() {
     for result in [Settlement::ACK, Settlement::retry(None, "why"), Settlement::dead_letter("no")] {
         let (mut worker, job) = running(WorkerConfig { slots: 1, ..CONFIG });
-        assert!(!worker.wants_message());
+        assert!(!worker.wants_message(0));
         worker.finish(job, result.clone());
         assert_eq!(actions(&mut worker, 1), [Settle(result)]);
-        assert_eq!((worker.wants_message(), worker.next_wake()), (true, None));
+        assert_eq!((worker.wants_message(0), worker.next_wake()), (true, None));
     }
 }
 
@@ -76,7 +76,7 @@ fn a_job_waits_for_an_extension_if_too_little_of_its_lease_is_left() {
     assert_eq!(actions(&mut worker, 28_100), [Start { deadline: at(59_000) }]);
 
     let (mut worker, _) = begun(CONFIG, Duration::ZERO);
-    assert_eq!(actions(&mut worker, 30_000), [Settle(Settlement::RELEASE)]);
+    assert_eq!(actions(&mut worker, 30_000), [GiveBack]);
 }
 
 #[test]
@@ -106,10 +106,7 @@ fn a_stop_gives_back_what_has_not_started_and_cancels_the_rest_after_the_grace_t
     let (mut worker, job) = running(CONFIG);
     worker.stop(at(1000));
     worker.fetch(Duration::ZERO);
-    assert_eq!(
-        (actions(&mut worker, 1000), worker.slots()),
-        (vec![Settle(Settlement::RELEASE)], 0)
-    );
+    assert_eq!((actions(&mut worker, 1000), worker.slots()), (vec![GiveBack], 0));
     worker.stop(at(5000));
     assert_eq!(actions(&mut worker, 11_000), [Cancel(CancelCause::Stop)]);
     assert!(!worker.is_done());
@@ -132,7 +129,7 @@ fn under_a_rate_a_job_starts_only_with_a_fresh_grant() {
 #[test]
 fn a_job_whose_start_is_refused_for_a_second_goes_back() {
     let (mut worker, job) = begun(CONFIG, RATE_PAUSE);
-    for (millis, expected) in [(0, vec![]), (1000, vec![Settle(Settlement::RELEASE)])] {
+    for (millis, expected) in [(0, vec![]), (1000, vec![GiveBack])] {
         assert_eq!(actions(&mut worker, millis), [RequestStart]);
         worker.on_start_response(job, false);
         assert_eq!(actions(&mut worker, millis), expected);
@@ -165,7 +162,7 @@ proptest! {
         for (kind, which, millis) in inputs {
             let id = seen.keys().nth(which % seen.len().max(1)).copied();
             match (kind, id.map(|id| (id, seen.get_mut(&id).unwrap()))) {
-                (0..8, _) if worker.wants_message() => {
+                (0..8, _) if worker.wants_message(0) => {
                     seen.insert(worker.fetch(RATE_PAUSE * u32::from(kind % 2)), Seen::default());
                 }
                 (8..20, Some((id, job))) if job.is_begun => {
@@ -190,6 +187,10 @@ proptest! {
                     Settle(settlement) => {
                         prop_assert!(!job.is_running);
                         prop_assert_eq!(settlement == Settlement::ACK, job.has_succeeded);
+                        seen.remove(&id);
+                    }
+                    GiveBack => {
+                        prop_assert!(!job.is_running && !job.is_cancelled && !job.has_succeeded);
                         seen.remove(&id);
                     }
                     RequestStart | MoveDeadline(_) | Abandon => {}

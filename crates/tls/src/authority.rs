@@ -76,7 +76,7 @@ impl Authority {
             now.saturating_sub(CLOCK_SKEW_SECONDS),
             now + u64::from(days) * DAY_SECONDS,
         );
-        let key = KeyPair::generate().map_err(library)?;
+        let key = new_key().map_err(library)?;
         let certificate_pem = params.self_signed(&key).map_err(library)?.pem();
         Self::read(&certificate_pem, &Zeroizing::new(key.serialize_pem()))
     }
@@ -93,11 +93,7 @@ impl Authority {
             Self { issuer, certificate_pem: certificate_pem.to_owned(), key_pem, facts };
         // Signs a test certificate and verifies it with the authority's certificate. That also
         // shows that the key belongs to it.
-        let trial = authority.sign(
-            named("trial"),
-            &KeyPair::generate().map_err(library)?,
-            (0, u64::MAX),
-        )?;
+        let trial = authority.sign(named("trial"), &new_key().map_err(library)?, (0, u64::MAX))?;
         match verify(&pem_certificates(trial.as_bytes())?[0], &[der], authority.facts.not_before) {
             Ok(()) => Ok(authority),
             Err(CertificateError::WrongAuthority) => Err(CertificateError::WrongKey),
@@ -173,7 +169,7 @@ impl Authority {
         if is_node {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate().map_err(library)?;
+        let key = new_key().map_err(library)?;
         let certificate_pem = self.sign(params, &key, (from, until))?;
         Ok(Issued { certificate_pem, key_pem: Zeroizing::new(key.serialize_pem()) })
     }
@@ -206,6 +202,11 @@ fn valid(params: &mut CertificateParams, from: u64, until: u64) {
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + Duration::from_secs(from);
     params.not_after = epoch + Duration::from_secs(until);
+}
+
+/// P-256, because a handshake with the library's default of P-384 takes three times as long.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn library(error: rcgen::Error) -> CertificateError {

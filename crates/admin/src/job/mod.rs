@@ -7,6 +7,7 @@ mod batch;
 mod record;
 mod schedule;
 mod sealed;
+mod waiting;
 
 use swarmmq_codec::{record, variants};
 use swarmmq_protocol::{
@@ -23,6 +24,7 @@ pub use self::{
     },
     schedule::{ScheduleInfo, SchedulePage, ScheduleRules, ScheduleState, ScheduleWrite},
     sealed::Sealed,
+    waiting::{WaitingPage, WaitingQuery},
 };
 use crate::message::MessageRef;
 
@@ -161,6 +163,8 @@ variants! {
         } = 17,
         /// Looks for the address of a job, among those for which the client has a rule.
         Locate(MessageId) = 18,
+        /// Looks for the addresses at which messages wait for a consumer.
+        Waiting(WaitingQuery) = 19,
     }
 }
 
@@ -181,6 +185,7 @@ impl JobVerb {
             | Self::Record(_)
             | Self::ListKept(_)
             | Self::Locate(_)
+            | Self::Waiting(_)
             | Self::Count(_)
             | Self::RenewBatch(_)
             | Self::Batch { .. }
@@ -210,5 +215,7 @@ variants! {
         Schedules(SchedulePage) = 17,
         /// Response to `Locate`. `None`: the shard knows no such job.
         Address(Option<Address>) = 18,
+        /// Response to `Waiting`.
+        Waiting(WaitingPage) = 19,
     }
 }

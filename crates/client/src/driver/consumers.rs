@@ -40,7 +40,10 @@ use super::{
 use crate::{
     Error, Seen, SettleError, SubscribeOptions, Unopened,
     clock::{Clock, SleepMeter},
-    commands::{Follower, Handed, OUTBOX_MESSAGES, SettleReply, Settlement, Subscription, respond},
+    commands::{
+        Admission, Follower, Handed, OUTBOX_MESSAGES, SettleReply, Settlement, Subscription,
+        respond,
+    },
     error::during,
     handover::Tickets,
     outbox::OutboxTracker,
@@ -167,7 +170,7 @@ impl Consumers {
     fn places(&self) -> (usize, usize) {
         let (mut fixed, mut used, mut takers) = (0, 0, 0);
         for state in self.states.values() {
-            let count = state.sessions.iter().count();
+            let count = state.sessions.count();
             (used, takers) = (used + count, takers + usize::from(state.can_take_turns()));
             fixed += if state.can_take_turns() { 0 } else { count };
         }
@@ -200,8 +203,13 @@ impl Consumers {
 
     pub(super) fn open(&mut self, tags: &mut Tags, subscription: Subscription) {
         let Subscription { number, named, matched, until, .. } = subscription;
+        let SubscribeOptions { prefetch, credit_messages, .. } = subscription.options;
+        let sessions = match &named[..] {
+            [only] if !only.is_wildcard() => MergedConsumer::single(),
+            _ => MergedConsumer::several(prefetch, credit_messages.max(1)),
+        };
         let state = State {
-            sessions: MergedConsumer::default(),
+            sessions,
             shards: BTreeSet::new(),
             id: subscription.id,
             named: named.clone(),
@@ -220,29 +228,41 @@ impl Consumers {
             done: Vec::new(),
         };
         self.states.insert(number, state);
-        self.add(tags, number, matched.into_iter().collect());
+        self.add(tags, number, matched.into_iter().collect(), 0);
     }
 
     /// Subscribes a consumer to the addresses that it names, and to those of `matched` that it
-    /// lacks.
-    pub(super) fn add(&mut self, tags: &mut Tags, number: u64, matched: BTreeSet<Address>) {
+    /// lacks. If it takes turns, it frees `spare` places beyond those.
+    pub(super) fn add(
+        &mut self,
+        tags: &mut Tags,
+        number: u64,
+        matched: BTreeSet<Address>,
+        spare: usize,
+    ) -> Admission {
         let (now, places) = (self.clock.now(), self.places());
         let Some(state) = self.states.get_mut(&number).filter(|it| it.closing_until.is_none())
         else {
-            return;
+            return Admission::Complete;
         };
-        for address in state.next_addresses(matched, places) {
+        let (addresses, lacking) = state.next_addresses(matched, places);
+        state.free_places(now, places.0, (addresses.len(), lacking + spare));
+        for address in addresses {
             let Some(tag) = tags.consumer(number) else {
                 let message = "too many producers and consumers on one connection".into();
                 state.refusal = Some(Error::Failed { code: Code::Limit, message });
-                return state.close(now + self.close_timeout);
+                state.close(now + self.close_timeout);
+                break;
             };
             let mut session = state.new_session(tag, address);
             if let Some(features) = self.gateway {
                 session.connected(now, features);
             }
-            state.sessions.insert(now, session);
+            state.sessions.insert(session);
         }
+        // Both came with data format 4.
+        let can_search = self.gateway.is_some_and(|it| it.has(Features::WITHDRAWAL));
+        if lacking == 0 { Admission::Complete } else { Admission::Crowded { can_search } }
     }
 
     /// Takes a batch of settlements from the program.
@@ -289,6 +309,12 @@ impl Consumers {
         if let Some(state) = self.states.get_mut(&number) {
             state.sessions.set_job_slots(slots);
         }
+    }
+
+    /// Lets a worker hold runs, unless its program has chosen what to fetch ahead.
+    pub(super) fn allow_runs(&mut self, number: u64) {
+        let state = self.states.get_mut(&number).filter(|it| it.options.prefetch.is_none());
+        state.into_iter().for_each(|state| state.sessions.allow_runs());
     }
 
     /// A program waits for a message.
@@ -379,7 +405,7 @@ impl Consumers {
 
     pub(super) fn subscribed(&mut self, number: u64, request: u64, subscribed: &Subscribed) {
         let Some(state) = self.states.get_mut(&number) else { return };
-        let is_single = state.sessions.iter().nth(1).is_none();
+        let is_single = state.sessions.count() == 1;
         let Some(session) = state.sessions.get_mut(tag_of(request)) else { return };
         session.on_subscribed(request, subscribed);
         if is_single {
@@ -412,8 +438,7 @@ impl Consumers {
         }
         for state in self.states.values_mut() {
             state.outboxed.poll(now, &mut state.sessions);
-            state.sessions.balance(now);
-            state.sessions.iter_mut().for_each(|session| session.pump(now, out));
+            state.sessions.pump(now, out);
         }
     }
 
@@ -426,15 +451,17 @@ impl Consumers {
         }
         let mut over = Vec::new();
         for (number, state) in &mut self.states {
-            state.followed.report_changes(&mut state.sessions, self.clock);
-            state.sessions.iter_mut().for_each(|it| it.take_resolutions(&mut self.settlements));
+            state.take_results(tags, &mut self.settlements);
+            state.followed.report_changes(&state.sessions, self.clock);
             for SettleResolution { ticket, count, result } in self.settlements.drain(..) {
                 state.waiting.redeem(ticket..ticket + count, |it, _, _| it.respond(end(result)));
             }
             while state.waiting.oldest().is_some_and(|until| *until <= now) {
                 state.waiting.fail_oldest(unknown("no answer in time"));
             }
-            state.drop_closed(tags, now + self.close_timeout);
+            if state.refusal.is_some() && state.closing_until.is_none() {
+                state.close(now + self.close_timeout);
+            }
             if let Some((until, joined)) = state.joined.take() {
                 if state.closing_until.is_none() && state.sessions.iter().all(|it| it.is_active()) {
                     respond(joined, Ok(self.clock));
@@ -447,7 +474,7 @@ impl Consumers {
                     state.joined = Some((until, joined));
                 }
             }
-            let is_closed = state.sessions.iter().next().is_none();
+            let is_closed = state.sessions.count() == 0;
             if is_closed || state.closing_until.is_some_and(|until| until <= now) {
                 over.push(*number);
             } else {
@@ -469,9 +496,7 @@ impl Consumers {
         let wakes = self.states.values().flat_map(|state| {
             let settlement = state.waiting.oldest().copied();
             let joined = state.joined.as_ref().map(|(until, _)| *until);
-            let sessions = state.sessions.iter().filter_map(consumer::Consumer::next_wake);
-            let session =
-                sessions.chain(state.sessions.next_wake()).min().filter(|_| self.gateway.is_some());
+            let session = state.sessions.next_wake().filter(|_| self.gateway.is_some());
             let stuck = state.stuck.as_ref().map(|(_, since)| *since + KEYS_TIME_MAX);
             let sleep = (!state.followed.is_empty()).then(|| self.clock.now() + SLEEP_CHECK_PAUSE);
             let outbox = state.outboxed.next_poll();
@@ -498,14 +523,13 @@ impl State {
         self.options.lifetime == Lifetime::Permanent && self.named.iter().any(Address::is_wildcard)
     }
 
-    /// The addresses to subscribe to now. If the `matched` ones are more than it has places for,
-    /// those without messages give way, and the others get them in turn. So no principal can end
-    /// this consumer by creating addresses (promise P4).
+    /// The addresses to subscribe to now, and the number of those that it has no places for. They
+    /// get them in turn, so no principal can end this consumer by creating addresses (promise P4).
     fn next_addresses(
         &mut self,
         mut matched: BTreeSet<Address>,
         (max, free): (usize, usize),
-    ) -> Vec<Address> {
+    ) -> (Vec<Address>, usize) {
         let mut named = BTreeSet::from_iter(self.named.iter().cloned());
         matched.retain(|address| !named.contains(address));
         let mut own = 0;
@@ -517,16 +541,25 @@ impl State {
             if self.can_take_turns() { max.saturating_sub(own).min(free) } else { usize::MAX };
         let places = places.saturating_sub(named.len());
         let lacking = matched.len().saturating_sub(places);
-        let idle = self.sessions.iter_mut().filter(|it| it.is_active() && !it.holds_any());
-        let idle = idle.filter(|session| !self.named.contains(session.address()));
-        let surplus =
-            if lacking > 0 { own.saturating_sub(max) + lacking.min(max.div_ceil(2)) } else { 0 };
-        idle.take(surplus).for_each(consumer::Consumer::close);
         let later =
             self.latest.as_ref().map(|latest| matched.split_off(latest)).unwrap_or_default();
         let chosen = Vec::from_iter(later.into_iter().chain(matched).take(places));
         self.latest = chosen.last().cloned().or(self.latest.take());
-        named.into_iter().chain(chosen).collect()
+        (named.into_iter().chain(chosen).collect(), lacking)
+    }
+
+    /// Ends subscriptions that have had their turns, so that `wanted` of its `max` places become
+    /// free beside the `new` ones. At most half of them change at a time.
+    fn free_places(&mut self, now: Instant, max: usize, (new, wanted): (usize, usize)) {
+        if wanted == 0 {
+            return;
+        }
+        let staying = self.sessions.count() - self.sessions.closing_count() + new;
+        let surplus = (staying + wanted.min(max.div_ceil(2))).saturating_sub(max);
+        let idle = self.sessions.dispensable(now).filter(|it| !self.named.contains(it.address()));
+        for number in Vec::from_iter(idle.take(surplus).map(consumer::Consumer::subscription)) {
+            self.sessions.get_mut(number).into_iter().for_each(consumer::Consumer::close);
+        }
     }
 
     fn new_session(&self, tag: u64, address: Address) -> consumer::Consumer {
@@ -559,11 +592,15 @@ impl State {
         self.closing_until.get_or_insert(until);
     }
 
-    /// Forgets the subscriptions that have ended. A refusal closes the others too, unless it only
-    /// says that an address below a wildcard was removed, or has lost the group: its owner can do
-    /// both.
-    fn drop_closed(&mut self, tags: &mut Tags, close_until: Instant) {
-        self.sessions.remove(|session| {
+    /// Takes what the subscriptions have learned, and forgets those that have ended. A refusal ends
+    /// the consumer, unless it only says that an address below a wildcard was removed, or has lost
+    /// the group: its owner can do both.
+    fn take_results(&mut self, tags: &mut Tags, settlements: &mut Vec<SettleResolution>) {
+        self.sessions.visit_changed(|session| {
+            session.take_resolutions(settlements);
+            for (handout, is_granted) in session.take_starts() {
+                self.followed.report_start((session.subscription(), handout), is_granted);
+            }
             let is_named = || self.named.contains(session.address());
             let is_removal = |code| matches!(code, Code::AddressRemoved | Code::GroupRemoved);
             let refusal = session.refusal().filter(|it| !is_removal(it.code) || is_named());
@@ -580,11 +617,7 @@ impl State {
             if session.is_closed() {
                 tags.release(session.subscription().into());
             }
-            session.is_closed()
         });
-        if self.refusal.is_some() && self.closing_until.is_none() {
-            self.close(close_until);
-        }
     }
 
     /// Ends the program's pending calls with what is certain about them.

@@ -70,19 +70,17 @@ impl FollowedLeases {
         }
     }
 
-    /// Reports extended and ended leases, and the responses to starts.
-    pub(super) fn report_changes(&mut self, sessions: &mut MergedConsumer, clock: Clock) {
-        for session in sessions.iter_mut() {
-            for (handout, is_granted) in session.take_starts() {
-                let handout = (session.subscription(), handout);
-                let followed = self.all.iter().filter(|followed| followed.handout == handout);
-                for Followed { listener, .. } in followed {
-                    if let Listener::Job(channel) = listener {
-                        channel.send(JobNews::Start(is_granted));
-                    }
-                }
+    /// Passes on the response to the request for a start.
+    pub(super) fn report_start(&self, handout: Handout, is_granted: bool) {
+        for Followed { listener, .. } in self.all.iter().filter(|it| it.handout == handout) {
+            if let Listener::Job(channel) = listener {
+                channel.send(JobNews::Start(is_granted));
             }
         }
+    }
+
+    /// Reports extended and ended leases.
+    pub(super) fn report_changes(&mut self, sessions: &MergedConsumer, clock: Clock) {
         self.all.retain_mut(|followed| {
             let Some(times) = lease(sessions, followed.handout) else { return false };
             if std::mem::replace(&mut followed.times, times) == times {

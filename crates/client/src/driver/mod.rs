@@ -539,14 +539,17 @@ impl Driver {
             Command::OpenConsumer(subscription) => {
                 self.consumers.open(&mut self.tags, *subscription)
             }
-            Command::Matched { number, addresses } => {
-                self.consumers.add(&mut self.tags, number, addresses)
+            Command::Matched { number, addresses, spare, reply } => {
+                let admission = self.consumers.add(&mut self.tags, number, addresses, spare);
+                // The consumer may have ended.
+                let _dropped = reply.send(admission).is_err();
             }
             Command::Settle { consumer, replies } => self.consumers.settle(consumer, replies),
             // The next loop iteration fills the free space of the outbox.
             Command::Taken => {}
             Command::Wait(number) => self.consumers.wait(number),
             Command::JobSlots { number, slots } => self.consumers.set_job_slots(number, slots),
+            Command::AllowRuns(number) => self.consumers.allow_runs(number),
             Command::FollowLease { number, handout, follower } => {
                 self.consumers.follow_lease(number, handout, follower)
             }
@@ -727,6 +730,7 @@ impl Driver {
                 | Command::Taken
                 | Command::Wait(_)
                 | Command::JobSlots { .. }
+                | Command::AllowRuns(_)
                 | Command::FollowLease { .. }
                 | Command::RequestStart { .. }
                 | Command::KeyringState(_)

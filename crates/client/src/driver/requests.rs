@@ -512,7 +512,8 @@ impl Requests {
             .items
             .into_iter()
             .map(|item| {
-                self.see((&peek.address, peek.shard), item.offset, item.reason, &item.sealed)
+                let place = (&peek.address, peek.shard);
+                (item.offset, self.see(place, item.offset, item.reason, &item.sealed))
             })
             .collect();
         respond(reply, Ok((seen, peeked.next_offset, peeked.end)));

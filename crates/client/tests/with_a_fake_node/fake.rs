@@ -201,7 +201,7 @@ impl Peer {
                     self.send(0, &keys(1)).await
                 }
                 Frame::WatchKeys(watch) => self.confirmed = watch.version,
-                Frame::Credit(_) | Frame::Begun(_) | Frame::Latencies(_) => {}
+                Frame::Credit(_) | Frame::Withdraw(_) | Frame::Begun(_) | Frame::Latencies(_) => {}
                 frame => return Some((header.request, frame)),
             }
         }

@@ -2,6 +2,7 @@
 
 mod batches;
 mod cluster;
+mod dead_letters;
 mod fairness;
 mod follow_ups;
 mod groups;
@@ -9,6 +10,7 @@ mod handles;
 mod records;
 mod removal;
 mod replies;
+mod runs;
 mod schedules;
 mod settings;
 mod tasks;

@@ -1,18 +1,21 @@
 //! One consumer for several addresses.
 
 use std::{
+    collections::BTreeMap,
     future::pending,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use futures_util::future::try_join_all;
-use swarmmq_client::{Message, Order, SubscribeOptions};
+use swarmmq_client::{Message, Order, SubscribeOptions, SwarmMq};
 use swarmmq_testing::TestCluster;
+use tokio::time::timeout;
 
-use super::{seconds, soon, take};
+use super::{next, seconds, soon, take};
 
 fn audit() -> SubscribeOptions {
     SubscribeOptions::default().group("audit")
@@ -119,4 +122,43 @@ async fn no_request_fails_because_a_client_has_more_than_its_node_takes_at_a_tim
     let _consumer = client.subscribe("app.>", audit()).await.unwrap();
     try_join_all(names.iter().map(|name| client.address_info(name))).await.unwrap();
     assert_eq!(client.backlogs(["app.>"], "audit").await.unwrap().len(), names.len());
+}
+
+/// A cluster with more addresses below `app.>` than a client has subscriptions.
+async fn crowded() -> (TestCluster, SwarmMq, Vec<String>) {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    client.create_group("app.>", "audit", None).await.unwrap();
+    let names = Vec::from_iter((0..1500).map(|number| format!("app.a{number}")));
+    let create = |name| client.create_address(name, Order::Total, Default::default());
+    try_join_all(names.iter().map(String::as_str).map(create)).await.unwrap();
+    (cluster, client, names)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_to_any_of_more_addresses_than_subscriptions_comes_at_once() {
+    let (cluster, client, names) = crowded().await;
+    let mut consumer = client.subscribe("app.>", audit()).await.unwrap();
+    assert!(timeout(seconds(5), consumer.next()).await.is_err());
+    for name in names.iter().map(String::as_str).step_by(37).chain(["app.new"]) {
+        cluster.send(Message::new(name, name.to_owned())).await;
+        let body = timeout(Duration::from_millis(50), take(&mut consumer)).await;
+        assert_eq!(body.as_deref(), Ok(name));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlogs_at_more_addresses_than_subscriptions_all_get_their_turns() {
+    let (_cluster, client, names) = crowded().await;
+    let producer = client.producer(Default::default());
+    let send = |name: &String| producer.send(Message::new(name.as_str(), ""));
+    try_join_all(names.iter().flat_map(|name| [send(name), send(name)])).await.unwrap();
+    let mut consumer = client.subscribe("app.>", audit()).await.unwrap();
+    let mut counts = BTreeMap::<String, u32>::new();
+    for _ in 0..2 * names.len() {
+        let message = next(&mut consumer).await;
+        *counts.entry(message.address.clone()).or_default() += 1;
+        drop(message.ack_later());
+    }
+    assert_eq!(counts, names.into_iter().map(|name| (name, 2)).collect());
 }

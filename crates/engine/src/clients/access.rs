@@ -204,6 +204,7 @@ fn need_of_job(verb: &JobVerb) -> Need<'_> {
         JobVerb::Complete(Completion { lease, .. }) | JobVerb::Note { lease, .. } => {
             Need::InGroup(LEASING, &lease.address, &lease.group)
         }
+        JobVerb::Waiting(query) => Need::InGroup(LEASING, &query.wildcard, &query.group),
         JobVerb::Cancel(MessageRef { address, .. }) | JobVerb::Keep { address, .. } => {
             admin_of(address)
         }

@@ -567,6 +567,7 @@ impl Clients {
                 self.send(connection, request, &Reply::ok());
             }
             Frame::Credit(credit) => self.credit(cx, connection, &credit),
+            Frame::Withdraw(frame) => self.withdraw(cx, connection, frame),
             Frame::Begun(begun) => self.begun(cx, connection, &begun),
             Frame::Settle(settle) if self.drops_extensions(cx, connection, &settle) => {}
             Frame::Settle(settle) => self.settle(cx, open, &settle),
@@ -628,6 +629,7 @@ fn holds_nothing(kind: FrameKind) -> bool {
         kind,
         Unsubscribe
             | Credit
+            | Withdraw
             | Begun
             | CancelPull
             | Ping
@@ -672,6 +674,7 @@ pub(crate) fn is_for_node(kind: FrameKind) -> bool {
             | FrameKind::Subscribe
             | FrameKind::Unsubscribe
             | FrameKind::Credit
+            | FrameKind::Withdraw
             | FrameKind::Begun
             | FrameKind::Settle
             | FrameKind::Pull

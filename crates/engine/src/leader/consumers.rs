@@ -200,6 +200,19 @@ impl Leader {
         self.offer_credit(cx, id);
     }
 
+    /// Takes back credit for `messages`. What was sent meanwhile counts against the next credit.
+    pub(super) fn withdraw(
+        &mut self,
+        cx: &Context,
+        requester: Requester,
+        subscriber: u64,
+        messages: u32,
+    ) {
+        let Some(id) = self.consumer(cx, requester, subscriber) else { return };
+        self.credits.spend(Refund { subscriber: id, messages, bytes: 0 });
+        self.remote_consumers.get_mut(&id).expect("it has an id").is_awaited = false;
+    }
+
     /// Removes a consumer. Its leases stay until they are settled or end.
     fn drop_consumer(&mut self, cx: &mut Context, id: SubscriberId) {
         let Some(remote_consumer) = self.remote_consumers.remove(&id) else { return };

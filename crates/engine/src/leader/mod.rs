@@ -189,6 +189,9 @@ impl Leader {
             ShardRequest::Credit { subscriber, messages, bytes, is_awaited } => {
                 self.grant(cx, requester, subscriber, (messages, bytes), is_awaited);
             }
+            ShardRequest::Withdraw { subscriber, messages } => {
+                self.withdraw(cx, requester, subscriber, messages);
+            }
             ShardRequest::Settle { subscriber, items } => {
                 self.settle(cx, shard, requester, subscriber, &items);
             }

@@ -93,6 +93,9 @@ variants! {
         /// * `is_awaited`: no other leader gets credit until this one delivers. If it has no
         ///   message, it says so with an empty delivery.
         Credit { subscriber: u64, messages: u32, bytes: u64, is_awaited: bool } = 6,
+        /// Takes back credit for so many messages, also if they are on their way. No response. From
+        /// data format 4 on.
+        Withdraw { subscriber: u64, messages: u32 } = 161,
         /// Settle these messages.
         Settle { subscriber: u64, items: Vec<SettleItem> } = 7,
         /// One step of a pull.
@@ -316,5 +319,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             presumed: Some(Offset(8)),
             is_shared: false,
         }),
+        ShardRequest::Withdraw { subscriber: 1, messages: 2 },
     ]
 }

@@ -195,6 +195,7 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
             Ok(
                 Frame::Pong(_)
                 | Frame::Credit(_)
+                | Frame::Withdraw(_)
                 | Frame::Begun(_)
                 | Frame::CancelPull(_)
                 | Frame::Latencies(_)

@@ -228,6 +228,24 @@ impl Credit {
     }
 }
 
+/// Takes back the message credit that a subscription has left. What is on its way still comes. Only
+/// for a node with [`Features::WITHDRAWAL`](crate::extension::Features::WITHDRAWAL).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Withdraw {
+    /// Number of the subscription.
+    pub subscription: u32,
+}
+
+impl Withdraw {
+    pub(super) fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.subscription);
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { subscription: reader.u32()? })
+    }
+}
+
 /// Messages for a consumer, at consecutive offsets and with equal leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliverItem {

@@ -35,7 +35,7 @@ pub use self::{
     consume::{
         Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked, PeekedItem, Settle,
         SettleAction, SettleItem, Settled, SettledRun, SettledRuns, Subscribe, Subscribed,
-        SubscriptionEnded, Unsubscribe,
+        SubscriptionEnded, Unsubscribe, Withdraw,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
     keys::{Keys, WatchKeys},
@@ -153,6 +153,8 @@ kinds! {
     Begun = 0x2a;
     /// The node ended a subscription that the consumer did not close.
     SubscriptionEnded = 0x2c;
+    /// Takes the credit of a subscription back.
+    Withdraw = 0x2d;
     /// Request of an operator.
     Admin = 0x30;
     /// Response to `Admin`.

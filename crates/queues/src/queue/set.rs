@@ -100,7 +100,7 @@ impl Queues {
     }
 
     /// Those of them whose addresses begin with `prefix`. Cost: O(log queues + these).
-    pub(crate) fn active_with(&self, prefix: &str) -> impl Iterator<Item = &Queue> {
+    pub fn active_with(&self, prefix: &str) -> impl Iterator<Item = &Queue> {
         let from = self.active.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         from.take_while(move |(it, _)| it.as_str().starts_with(prefix)).map(|(_, it)| &**it)
     }

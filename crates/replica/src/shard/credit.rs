@@ -194,7 +194,7 @@ impl Credits {
     }
 
     /// Takes this credit.
-    pub(super) fn spend(&mut self, cost: Refund) {
+    pub fn spend(&mut self, cost: Refund) {
         if let Some(credit) = self.credits.get_mut(&cost.subscriber) {
             credit.messages -= i64::from(cost.messages);
             credit.bytes -= cost.bytes;

@@ -31,6 +31,7 @@ mod store;
 mod succession;
 pub mod traces;
 mod transfer;
+mod waiting;
 
 use bytes::Bytes;
 use swarmmq_admin::{history::Body, settings::ClusterSettings};
@@ -166,6 +167,8 @@ pub struct Shard {
     pub letters: DeadLetterGrants,
     /// Its node waits for messages with certain names, so [`Work::jobs`] gets all that arrive.
     pub tells_names: bool,
+    /// Its node waits for messages below a wildcard, so [`Work::jobs`] gets their addresses.
+    pub tells_ready: bool,
     removal_counts: RemovalCounts,
     /// Snapshot transfers to other replicas.
     snapshot_senders: SnapshotSenders,

@@ -469,6 +469,7 @@ impl ShardReplay {
             aging: Aging::default(),
             letters: Default::default(),
             tells_names: false,
+            tells_ready: false,
             removal_counts: Default::default(),
             snapshot_senders: SnapshotSenders::default(),
             succession: super::Succession::default(),

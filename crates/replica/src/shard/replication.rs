@@ -301,8 +301,12 @@ impl Shard {
                     work.jobs.extend(event.names().map(JobFact::Name));
                 }
                 for fact in facts {
-                    if let Fact::Job(fact) = fact {
-                        work.jobs.push(fact.clone());
+                    match fact {
+                        Fact::Job(fact) => work.jobs.push(fact.clone()),
+                        Fact::Ready(address) if self.tells_ready => {
+                            work.jobs.push(JobFact::Ready(address.clone()));
+                        }
+                        _ => {}
                     }
                     self.tracer.follow(now, &self.delivery, fact);
                     self.delivery.follow(now, state, event, fact);

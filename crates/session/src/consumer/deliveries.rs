@@ -56,6 +56,8 @@ impl Consumer {
         let (id, count) = (DeliveryId { shard, offset }, u64::from(batch.count()));
         let bytes = batch.bytes().len() as u64;
         self.free_credit(0, bytes % count);
+        self.may_hold_suspects |= is_suspect;
+        let goes_back = self.closing || self.returning.is_some();
         let message = Message {
             attempt,
             handed_as: attempt,
@@ -64,16 +66,16 @@ impl Consumer {
             expires_at: now + item.lease,
             window_end: self.window_end(now),
             is_followed: false,
-            stage: if self.closing { Stage::release() } else { Stage::Buffered },
+            stage: if goes_back { Stage::release() } else { Stage::Buffered },
             is_credited_early: earlier.is_some_and(|it| it.is_credited_early),
-            is_untaken: !self.closing,
+            is_untaken: !goes_back,
             is_begun: false,
             is_suspect,
             arrived_at: now,
             start_within: item.start_within,
         };
         self.held.insert(id.span(count), message);
-        if self.closing {
+        if goes_back {
             self.to_settle.push_back(id.span(count));
         } else {
             self.untaken += count as u32;
@@ -121,11 +123,14 @@ impl Consumer {
 
     /// Takes the next messages for the application: at least one, and at most `count_max`.
     pub fn next_delivery(&mut self, count_max: u32) -> Option<Delivery> {
-        if self.isolates_suspects && self.must_wait(self.ready.front()?.id) {
+        let next = self.ready.front()?.id;
+        self.may_hold_suspects = self.may_hold_suspects && self.runs().any(|it| it.is_suspect);
+        let isolates = self.isolates_suspects && self.may_hold_suspects;
+        if isolates && self.must_wait(next) {
             return None;
         }
         let mut delivery = self.ready.pop_front()?;
-        if let Some(rest) = delivery.split_off(if self.isolates_suspects { 1 } else { count_max }) {
+        if let Some(rest) = delivery.split_off(if isolates { 1 } else { count_max }) {
             self.ready.push_front(rest);
         }
         self.held.update(delivery.handout().ids(), |_, it| it.stage = Stage::WithApplication);
@@ -142,8 +147,10 @@ impl Consumer {
                 let count = count_of(&ids) as u32;
                 message.is_untaken = false;
                 self.untaken -= count;
-                self.prefetch.on_taken(now, now.since(message.arrived_at), count);
-                if self.job_slots.is_none() && !std::mem::replace(&mut message.is_begun, true) {
+                self.demand.prefetch.on_taken(now, now.since(message.arrived_at), count);
+                if self.demand.job_slots.is_none()
+                    && !std::mem::replace(&mut message.is_begun, true)
+                {
                     self.begun.push_back((now, Handout { id: ids.start, count, ..handout }));
                 }
             }

@@ -163,6 +163,10 @@ impl Consumer {
     /// Zero before the first settlement: the process may crash on its first message, and that must
     /// count as a failed attempt. Also zero with job slots, where a crash must name its jobs.
     pub(super) fn begun_linger(&self) -> Duration {
-        if self.has_settled && self.job_slots.is_none() { BEGUN_LINGER } else { Duration::ZERO }
+        if self.has_settled && self.demand.job_slots.is_none() {
+            BEGUN_LINGER
+        } else {
+            Duration::ZERO
+        }
     }
 }

@@ -1,148 +1,286 @@
 //! Merges the subscriptions of one application to several addresses.
 //!
-//! Each subscription has to request messages by itself, since any address may have the next one. So
-//! more can arrive than the application has room for. The addresses take turns, and what has to
-//! wait for long goes back to the group, where another consumer may be idle. What a rate has spaced
-//! goes back almost at once, while the leader can still refund it.
+//! Any address may have the next message, so more can arrive than the application has room for.
+//! The addresses take turns, and what has to wait for long goes back to the group, where another
+//! consumer may be idle. What a rate has spaced goes back almost at once, while the leader can
+//! still refund it.
+//!
+//! Only subscriptions that have changed, or whose time has come, are looked at. Idle ones cost
+//! nothing.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use swarmmq_protocol::{range_map::count_of, time::Instant};
+use bytes::BytesMut;
+use swarmmq_protocol::time::Instant;
 
-use super::{Consumer, Delivery, Handout, Message, Stage};
+use super::{
+    Consumer, Delivery, Handout, Stage,
+    credit::Tally,
+    credit_line::{Candidate, CreditLine, OPEN_MIN, Standing},
+    demand::Demand,
+    rotation::Rotation,
+};
 
 /// Time after which messages go back that the application has no room for.
 const SURPLUS_TIME_MAX: Duration = Duration::from_secs(1);
-/// What the wait for an address that has given messages back allows beyond the way to its leader.
-const JITTER_MAX: Duration = Duration::from_millis(200);
-/// Time after which a leader that has not confirmed a release counts as unreachable (promise P6).
-const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// A subscription that has given messages back, and so has one of the next turns. Without a wait
-/// for it, the address with the nearest leader would get every turn.
-#[derive(Clone, Copy, Debug)]
-struct Owed {
-    subscription: u32,
-    released_at: Instant,
-    /// How long the release took. Like the next delivery, it went to the leader and into its log.
-    round_trip: Option<Duration>,
-    /// What the wait allows beyond that. Shorter with a rate, which often has no message.
-    jitter: Duration,
-}
-
-impl Owed {
-    /// When it has no message, if none has come since the application asked at this time.
-    fn until(self, asked_at: Instant) -> Instant {
-        match self.round_trip {
-            Some(round_trip) => asked_at + round_trip.min(RELEASE_TIME_MAX) * 2 + self.jitter,
-            None => self.released_at + RELEASE_TIME_MAX,
-        }
-    }
-}
 
 /// A handout, with the number of its subscription.
 pub type MergedHandout = (u32, Handout);
 
-/// The subscriptions of one consumer. With a single one it adds nothing to that.
+/// What a subscription waits for.
+#[derive(Clone, Copy, Debug)]
+enum Alarm {
+    Pump,
+    /// Its messages go back if the application has more than it needs.
+    Surplus,
+    /// They go back in any case, because a rate has spaced them.
+    Spacing,
+}
+
+#[derive(Debug)]
+struct Member {
+    consumer: Consumer,
+    /// Its part of [`MergedConsumer::total`].
+    tally: Tally,
+    /// Its entries in [`MergedConsumer::alarms`].
+    alarms: [Option<Instant>; 3],
+}
+
+/// The subscriptions of one consumer.
 #[derive(Debug, Default)]
 pub struct MergedConsumer {
-    all: BTreeMap<u32, Consumer>,
-    job_slots: Option<u32>,
-    is_waiting: bool,
-    /// The subscription from which on the next message is searched.
-    cursor: u32,
-    owed: VecDeque<Owed>,
-    /// Since when the application waits for the first of them.
-    asked_at: Option<Instant>,
+    all: BTreeMap<u32, Member>,
+    /// `None`: there is only one subscription, which decides for itself.
+    demand: Option<Demand>,
+    total: Tally,
+    line: CreditLine,
+    rotation: Rotation,
+    /// By [`Alarm`].
+    alarms: [BTreeSet<(Instant, u32)>; 3],
+    /// Those that have changed since they were counted, pumped, and visited.
+    uncounted: BTreeSet<u32>,
+    unpumped: BTreeSet<u32>,
+    unvisited: BTreeSet<u32>,
 }
 
 impl MergedConsumer {
-    /// Adds a subscription.
-    pub fn insert(&mut self, now: Instant, mut consumer: Consumer) {
-        self.job_slots.inspect(|slots| consumer.set_job_slots(*slots));
-        if self.is_waiting {
-            consumer.wait(now);
-        }
-        self.all.insert(consumer.subscription(), consumer);
+    /// For exactly one subscription, to which it adds nothing.
+    pub fn single() -> Self {
+        Self::default()
     }
 
-    /// Removes the subscriptions for which `is_over` holds.
-    pub fn remove(&mut self, mut is_over: impl FnMut(&Consumer) -> bool) {
-        self.all.retain(|_, consumer| !is_over(consumer));
+    /// For any number of them. `prefetch` and `credit` bound what waits for the application, as
+    /// in a [`ConsumerConfig`](super::ConsumerConfig).
+    pub fn several(prefetch: Option<u32>, credit: u32) -> Self {
+        Self { demand: Some(Demand::new(prefetch, credit)), ..Self::default() }
+    }
+
+    /// Adds a subscription.
+    pub fn insert(&mut self, mut consumer: Consumer) {
+        if let Some(demand) = &self.demand {
+            consumer.is_merged = true;
+            demand.job_slots.inspect(|slots| consumer.set_job_slots(*slots));
+            if demand.takes_runs() {
+                consumer.allow_runs();
+            }
+        }
+        let number = consumer.subscription();
+        self.all.insert(number, Member { consumer, tally: Tally::default(), alarms: [None; 3] });
+        self.mark(number);
+    }
+
+    fn mark(&mut self, number: u32) {
+        for set in [&mut self.uncounted, &mut self.unpumped, &mut self.unvisited] {
+            set.insert(number);
+        }
+    }
+
+    /// Number of subscriptions.
+    pub fn count(&self) -> usize {
+        self.all.len()
     }
 
     /// The subscription with this number.
     pub fn get(&self, subscription: u32) -> Option<&Consumer> {
-        self.all.get(&subscription)
+        self.all.get(&subscription).map(|it| &it.consumer)
     }
 
     /// The same, to be changed.
     pub fn get_mut(&mut self, subscription: u32) -> Option<&mut Consumer> {
-        self.all.get_mut(&subscription)
+        self.all.contains_key(&subscription).then(|| self.mark(subscription))?;
+        self.all.get_mut(&subscription).map(|it| &mut it.consumer)
     }
 
     /// All subscriptions.
     pub fn iter(&self) -> impl Iterator<Item = &Consumer> {
-        self.all.values()
+        self.all.values().map(|it| &it.consumer)
     }
 
-    /// All subscriptions, to be changed.
+    /// All subscriptions, to be changed. Cost: each is looked at again.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Consumer> {
-        self.all.values_mut()
+        for set in [&mut self.uncounted, &mut self.unpumped, &mut self.unvisited] {
+            set.extend(self.all.keys());
+        }
+        self.all.values_mut().map(|it| &mut it.consumer)
+    }
+
+    /// Those that can give way to other addresses: they hold nothing, and have had their turns.
+    pub fn dispensable(&self, now: Instant) -> impl Iterator<Item = &Consumer> {
+        let idle = self.iter().filter(|it| it.is_active() && !it.closing && !it.holds_any());
+        idle.filter(move |it| self.line.can_yield(now, it.subscription()))
+    }
+
+    /// Number of those that are closing.
+    pub fn closing_count(&self) -> usize {
+        self.iter().filter(|it| it.closing).count()
+    }
+
+    /// Calls `visit` for those that have changed since the last call, so that it can take their
+    /// results. Then forgets those that are closed.
+    pub fn visit_changed(&mut self, mut visit: impl FnMut(&mut Consumer)) {
+        while let Some(number) = self.unvisited.pop_first() {
+            let Some(Member { consumer, tally, .. }) = self.all.get_mut(&number) else { continue };
+            visit(consumer);
+            if consumer.is_closed() {
+                self.total.replace(*tally, Tally::default());
+                self.set_alarms(number, [None; 3]);
+                self.all.remove(&number);
+                self.line.remove(number);
+                self.rotation.remove(number);
+            }
+        }
     }
 
     /// As [`Consumer::set_job_slots`], for all addresses together.
     pub fn set_job_slots(&mut self, slots: u32) {
-        self.job_slots = Some(slots);
-        self.iter_mut().for_each(|consumer| consumer.set_job_slots(slots));
+        let earlier = self.demand.as_mut().and_then(|it| it.job_slots.replace(slots));
+        // One of several only has to know that there are slots.
+        if earlier.is_none() {
+            self.iter_mut().for_each(|consumer| consumer.set_job_slots(slots));
+        }
+    }
+
+    /// As [`Consumer::allow_runs`], for all addresses together.
+    pub fn allow_runs(&mut self) {
+        self.demand.iter_mut().for_each(Demand::allow_runs);
+        self.iter_mut().for_each(Consumer::allow_runs);
     }
 
     /// As [`Consumer::wait`].
     pub fn wait(&mut self, now: Instant) {
-        self.is_waiting = true;
-        self.iter_mut().for_each(|consumer| consumer.wait(now));
+        match &mut self.demand {
+            Some(demand) => demand.prefetch.on_wait(now),
+            None => self.iter_mut().for_each(|consumer| consumer.wait(now)),
+        }
     }
 
     /// As [`Consumer::begin`].
     pub fn begin(&mut self, now: Instant, (subscription, handout): MergedHandout) {
-        if let Some(consumer) = self.get_mut(subscription) {
-            consumer.begin(now, handout);
-        }
-        if self.all.len() > 1 && std::mem::take(&mut self.is_waiting) {
-            self.iter_mut().for_each(|consumer| consumer.prefetch.stop_waiting());
+        let Some(consumer) = self.get_mut(subscription) else { return };
+        let arrived_at = consumer.held.get(&handout.id).map_or(now, |it| it.arrived_at);
+        consumer.begin(now, handout);
+        if let Some(demand) = &mut self.demand {
+            demand.prefetch.on_taken(now, now.since(arrived_at), handout.count);
         }
     }
 
-    /// Shares the free job slots, and gives back what has waited for too long. Call it before the
-    /// subscriptions write their output. Cost: O(addresses), with job slots O(held messages).
-    pub fn balance(&mut self, now: Instant) {
-        if let Some(slots) = self.job_slots {
-            let free = slots.saturating_sub(self.iter().map(Consumer::jobs).sum());
-            self.iter_mut().for_each(|it| it.job_slots = Some(slots.min(it.jobs() + free)));
+    /// Writes the frames that can be sent now.
+    pub fn pump(&mut self, now: Instant, out: &mut BytesMut) {
+        self.count_changed(now);
+        while let Some((at, number)) = self.next_return().filter(|(at, _)| *at <= now) {
+            let consumer = self.get_mut(number).expect("it has an alarm");
+            let arrived_at = consumer.returnable().map(|it| it.arrived_at).min();
+            consumer.give_back(now);
+            self.rotation.owe(now, number, at.since(arrived_at.unwrap_or(at)));
+            self.count_changed(now);
         }
-        for owed in self.owed.iter_mut().filter(|owed| owed.round_trip.is_none()) {
-            let mut held = self.all.get(&owed.subscription).into_iter().flat_map(Consumer::runs);
-            let is_confirmed = !held.any(|message| message.stage.is_release());
-            owed.round_trip = is_confirmed.then(|| now.since(owed.released_at));
+        let due = self.alarms[Alarm::Pump as usize].range(..=(now, u32::MAX));
+        self.unpumped.extend(due.map(|(_, number)| number));
+        while let Some(number) = self.unpumped.pop_first() {
+            let Some(member) = self.all.get_mut(&number) else { continue };
+            member.consumer.pump(now, out);
+            self.uncounted.insert(number);
+            self.unvisited.insert(number);
         }
-        if self.next_wake().is_none_or(|at| at > now) {
-            return;
+        self.count_changed(now);
+        self.line.expire(now);
+        while let Some((number, window)) = self.next_grant() {
+            let consumer = &mut self.all.get_mut(&number).expect("it is in line").consumer;
+            let count = consumer.grant(self.line.share(number, window), out);
+            self.line.granted(now, number, count);
         }
-        for (number, consumer) in &mut self.all {
-            if let Some((_, time)) = consumer.surplus().filter(|(at, time)| *at + *time <= now) {
-                consumer.release_ready();
-                let jitter = time.min(JITTER_MAX);
-                let owed =
-                    Owed { subscription: *number, released_at: now, round_trip: None, jitter };
-                match self.owed.iter_mut().find(|it| it.subscription == *number) {
-                    Some(earlier) => *earlier = owed,
-                    None => self.owed.push_back(owed),
+    }
+
+    /// Brings the sums, the line, the turns and the alarms up to date.
+    fn count_changed(&mut self, now: Instant) {
+        let mut short_jobs = 0;
+        while let Some(number) = self.uncounted.pop_first() {
+            let Some(Member { consumer, tally, .. }) = self.all.get_mut(&number) else { continue };
+            let mut alarms = [consumer.next_wake(), None, None];
+            if self.demand.is_some() {
+                self.total.replace(std::mem::replace(tally, consumer.tally()), *tally);
+                let (count, can_withdraw) =
+                    (std::mem::take(&mut consumer.short_jobs), consumer.can_withdraw());
+                short_jobs += if can_withdraw { count } else { 0 };
+                let is_ready = !consumer.ready.is_empty();
+                let owed_as =
+                    self.rotation.update(now, number, is_ready, || consumer.is_releasing());
+                let Consumer { granted, untaken, .. } = *consumer;
+                let can_grant = consumer.can_grant();
+                self.line.update(now, number, Standing { granted, untaken, can_grant, owed_as });
+                for (alarm, at) in consumer.return_times() {
+                    let earliest = alarms[alarm as usize].get_or_insert(at);
+                    *earliest = at.min(*earliest);
                 }
             }
+            self.set_alarms(number, alarms);
         }
+        if let Some(demand) = &mut self.demand {
+            demand.count_short_jobs(now, short_jobs);
+        }
+    }
+
+    fn set_alarms(&mut self, number: u32, times: [Option<Instant>; 3]) {
+        let member = self.all.get_mut(&number).expect("the caller has looked it up");
+        let earlier = std::mem::replace(&mut member.alarms, times);
+        for ((set, old), new) in self.alarms.iter_mut().zip(earlier).zip(times) {
+            if old != new {
+                if let Some(at) = old {
+                    set.remove(&(at, number));
+                }
+                set.extend(new.map(|at| (at, number)));
+            }
+        }
+    }
+
+    /// As [`Consumer::wanted`]. `None`: there is a single subscription.
+    fn wanted(&self) -> Option<(u32, u32)> {
+        let demand = self.demand.as_ref()?;
+        let runs_alone = demand.job_slots.is_some() && self.total.suspects > 0;
+        Some(if runs_alone { (0, 0) } else { (demand.needed(self.total.jobs), demand.run()) })
+    }
+
+    /// When which subscription has to give its messages back.
+    fn next_return(&self) -> Option<(Instant, u32)> {
+        let is_crowded = self.total.untaken > self.wanted()?.0;
+        let first = |alarm: Alarm| self.alarms[alarm as usize].first().copied();
+        first(Alarm::Surplus).filter(|_| is_crowded).into_iter().chain(first(Alarm::Spacing)).min()
+    }
+
+    /// The subscription that gets credit now, and how many messages the application wants.
+    fn next_grant(&self) -> Option<(u32, u32)> {
+        let (needed, run) = self.wanted()?;
+        let Candidate { number, is_owed, has_untaken } = self.line.next()?;
+        if self.total.untaken < needed.saturating_add(run / 2) {
+            return Some((number, needed.saturating_add(run)));
+        }
+        // Others have filled the room, but this one needs a message for its turn.
+        let is_awaited = is_owed && self.rotation.waits_until().is_some();
+        let is_next_soon = needed > 0 && !has_untaken && self.rotation.ready_count() < OPEN_MIN;
+        (is_awaited || is_next_soon).then_some((number, 1))
     }
 
     /// Takes the next messages for the application, and the number of their subscription. Several
@@ -156,232 +294,51 @@ impl MergedConsumer {
         untaken: u32,
         count_max: u32,
     ) -> Option<(u32, Delivery)> {
-        if self.all.len() == 1 {
+        self.count_changed(now);
+        let Some(demand) = &self.demand else {
             let (number, only) = self.all.iter_mut().next()?;
-            return Some((*number, only.next_delivery(count_max)?));
-        }
-        let capacity = match self.job_slots {
-            Some(slots) => slots.saturating_sub(self.iter().map(Consumer::jobs).sum()),
-            None => self.iter().map(Consumer::window).max()?,
+            let delivery = only.consumer.next_delivery(count_max)?;
+            self.uncounted.insert(*number);
+            return Some((*number, delivery));
         };
-        if capacity <= untaken {
-            self.asked_at = None;
+        if demand.needed(self.total.jobs).saturating_add(demand.run()) <= untaken {
+            self.rotation.stop_waiting();
             return None;
         }
-        let number = self.choose(now)?;
-        let next = &self.all[&number];
-        if next.isolates_suspects {
-            let is_suspect = next.held.get(&next.ready[0].id).is_some_and(|it| it.is_suspect);
-            let held = self.iter().flat_map(Consumer::runs);
-            if held.filter(|it| it.stage != Stage::Buffered).any(|it| is_suspect || it.is_suspect) {
-                self.cursor = number;
-                return None;
-            }
+        let number = self.rotation.choose(now)?;
+        let next = &self.all[&number].consumer;
+        let is_suspect = next.held.get(&next.ready[0].id).is_some_and(|it| it.is_suspect);
+        let in_the_way = if is_suspect { self.total.in_work } else { self.total.suspects_in_work };
+        if next.isolates_suspects && in_the_way > 0 {
+            return None;
         }
-        self.cursor = number + 1;
+        self.rotation.served();
         Some((number, self.get_mut(number)?.next_delivery(1)?))
     }
 
-    /// The subscription that has the turn and a message.
-    fn choose(&mut self, now: Instant) -> Option<u32> {
-        let is_ready = |number: &u32| self.all.get(number).is_some_and(|it| !it.ready.is_empty());
-        while let Some(owed) = self.owed.front().copied() {
-            let asked_at = *self.asked_at.get_or_insert(now);
-            if !is_ready(&owed.subscription) && now < owed.until(asked_at) {
-                return None;
-            }
-            self.owed.pop_front();
-            if is_ready(&owed.subscription) {
-                self.asked_at = None;
-                return Some(owed.subscription);
-            }
-        }
-        self.asked_at = None;
-        let from_cursor = self.all.range(self.cursor..).chain(self.all.range(..self.cursor));
-        from_cursor.map(|(number, _)| *number).find(is_ready)
-    }
-
-    /// When [`MergedConsumer::balance`] or [`MergedConsumer::next_delivery`] has something to do.
+    /// When [`MergedConsumer::pump`] or [`MergedConsumer::next_delivery`] has something to do.
     pub fn next_wake(&self) -> Option<Instant> {
-        let surplus = self
-            .iter()
-            .filter(|_| self.all.len() > 1)
-            .filter_map(Consumer::surplus)
-            .map(|(at, time)| at + time);
-        let owed =
-            self.owed.front().zip(self.asked_at).map(|(owed, asked_at)| owed.until(asked_at));
-        surplus.chain(owed.filter(|_| self.all.len() > 1)).min()
+        let is_stale = !self.uncounted.is_empty();
+        if is_stale && self.demand.is_none() {
+            return self.iter().next()?.next_wake();
+        }
+        let at_once = (is_stale || self.next_grant().is_some()).then_some(Instant(0));
+        let pump = self.alarms[Alarm::Pump as usize].first().map(|(at, _)| *at);
+        let returns = self.next_return().map(|(at, _)| at);
+        let all = [at_once, pump, returns, self.line.next_wake(), self.rotation.waits_until()];
+        all.into_iter().flatten().min()
     }
 }
 
 impl Consumer {
-    /// Number of messages that the application has taken and not settled.
-    pub(super) fn jobs(&self) -> u32 {
-        let is_running = |it: &Message| it.stage == Stage::WithApplication && !it.is_untaken;
-        self.held
-            .ranges()
-            .filter(|(_, it)| is_running(it))
-            .map(|(ids, _)| count_of(&ids) as u32)
-            .sum()
-    }
-
-    /// When the waiting messages have come, and after what time they go back. `None`: the
-    /// application wants them.
-    fn surplus(&self) -> Option<(Instant, Duration)> {
-        let oldest = self.held.get(&self.ready.front()?.id).filter(|it| !it.is_suspect)?;
-        let is_spaced = !oldest.start_within.is_zero();
-        let time = if is_spaced { oldest.start_within } else { SURPLUS_TIME_MAX };
-        let is_surplus = is_spaced && self.job_slots.is_some() || self.window() == 0;
-        is_surplus.then_some((oldest.arrived_at, time))
-    }
-
-    fn release_ready(&mut self) {
-        for delivery in self.ready.drain(..) {
-            self.held.update(delivery.handout().ids(), |ids, message| {
-                let was_untaken = std::mem::take(&mut message.is_untaken);
-                self.untaken -= u32::from(was_untaken) * count_of(&ids) as u32;
-                message.stage = Stage::release();
-                self.to_settle.push_back(ids);
-            });
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::BytesMut;
-    use swarmmq_protocol::{
-        error::Outcome,
-        frame::{Frame, FrameReader, SettleAction, Settled, SettledRun, Subscribed},
-        id::Term,
-    };
-
-    use super::*;
-    use crate::consumer::{
-        ConsumerConfig,
-        tests::{LEASE, S, config, deliver},
-    };
-
-    /// The leader of an endless backlog, and the frames on their way to it and back.
-    struct Leader {
-        round_trip: Duration,
-        frames: VecDeque<(Instant, u64, Frame)>,
-        delivered: u64,
-        /// When the latest message has arrived.
-        delivered_at: Instant,
-        start_within: Duration,
-    }
-
-    impl Leader {
-        fn exchange(&mut self, now: Instant, consumer: &mut Consumer) {
-            let (mut bytes, mut reader) = (BytesMut::new(), FrameReader::new());
-            consumer.pump(now, &mut bytes);
-            reader.set_authenticated();
-            reader.buffer().extend_from_slice(&bytes);
-            while let Some((header, body)) = reader.next_frame().unwrap() {
-                let frame = Frame::decode(header.kind, body).unwrap();
-                self.frames.push_back((now + self.round_trip, header.request, frame));
+    /// When the messages that wait for the application go back, and under which condition.
+    fn return_times(&self) -> impl Iterator<Item = (Alarm, Instant)> {
+        self.returnable().map(|it| match (it.start_within, &it.stage, self.demand.job_slots) {
+            (Duration::ZERO, ..) | (_, Stage::WithApplication, _) => {
+                (Alarm::Surplus, it.arrived_at + SURPLUS_TIME_MAX)
             }
-            while self.frames.front().is_some_and(|(at, ..)| *at <= now) {
-                let (_, request, frame) = self.frames.pop_front().unwrap();
-                for _ in 0..respond(now, request, frame, consumer) {
-                    self.delivered += 1;
-                    self.delivered_at = now;
-                    let mut frame = deliver(1, LEASE, &[(self.delivered, 1)]);
-                    frame.items[0].start_within = self.start_within;
-                    consumer.on_deliver(now, frame);
-                }
-            }
-        }
-    }
-
-    /// Returns the credit that `frame` gives.
-    fn respond(now: Instant, request: u64, frame: Frame, consumer: &mut Consumer) -> u32 {
-        match frame {
-            Frame::Subscribe(frame) => {
-                let subscribed = Subscribed { shards: vec![(S, Term(1))], lost: Vec::new() };
-                consumer.on_subscribed(request, &subscribed);
-                frame.credit_messages
-            }
-            Frame::Credit(frame) => frame.messages,
-            Frame::Begun(_) => 0,
-            Frame::Settle(frame) => {
-                let (count, outcome) = (frame.items.len() as u16, Outcome::Ok);
-                let runs = vec![SettledRun { count, outcome, code: 0 }];
-                consumer.on_settled(now, request, &Settled { runs });
-                0
-            }
-            other => panic!("a consumer does not send {other:?}"),
-        }
-    }
-
-    /// The addresses of the first jobs of a worker that needs 3 s for each.
-    fn jobs(round_trips_ms: [u64; 2]) -> Vec<u32> {
-        let all = jobs_and_waits(round_trips_ms, Duration::from_secs(3), Duration::ZERO);
-        all.into_iter().map(|(of, _)| of).collect()
-    }
-
-    /// With the time that each has waited in the worker. `start_within` is for the second address.
-    fn jobs_and_waits(
-        round_trips_ms: [u64; 2],
-        job: Duration,
-        start_within: Duration,
-    ) -> Vec<(u32, Duration)> {
-        let (mut worker, mut now) = (MergedConsumer::default(), Instant::from_millis(1000));
-        let mut leaders = round_trips_ms.map(Duration::from_millis).map(|round_trip| Leader {
-            round_trip,
-            frames: VecDeque::new(),
-            delivered: 0,
-            delivered_at: now,
-            start_within: Duration::ZERO,
-        });
-        leaders[1].start_within = start_within;
-        worker.set_job_slots(1);
-        worker.wait(now);
-        for subscription in 0..2 {
-            let mut consumer = Consumer::new(ConsumerConfig { subscription, ..config() });
-            consumer.connected(now, Default::default());
-            worker.insert(now, consumer);
-        }
-        let (mut begun, mut running) = (Vec::new(), None::<(Instant, MergedHandout)>);
-        while begun.len() < 8 {
-            now = now + Duration::from_millis(5);
-            if let Some((_, (of, handout))) = running.take_if(|(until, _)| *until <= now) {
-                worker.get_mut(of).unwrap().settle(handout, SettleAction::Ack, String::new(), 1);
-                worker.wait(now);
-            }
-            worker.balance(now);
-            leaders.iter_mut().zip(worker.iter_mut()).for_each(|(at, it)| at.exchange(now, it));
-            if let Some((of, Delivery { id, attempt, .. })) = worker.next_delivery(now, 0, 1) {
-                let handout = (of, Handout { id, count: 1, attempt });
-                worker.begin(now, handout);
-                running = Some((now + job, handout));
-                begun.push((of, now.since(leaders[of as usize].delivered_at)));
-            }
-        }
-        begun
-    }
-
-    #[test]
-    fn a_slow_worker_gives_an_address_its_turn_however_far_its_leader_is() {
-        for round_trip_ms in [20, 150, 600] {
-            assert_eq!(jobs([10, round_trip_ms]), [0, 1].repeat(4), "{round_trip_ms} ms");
-        }
-    }
-
-    /// Promise P3. Found bug: such a job started up to a second late, right beside the next.
-    #[test]
-    fn a_delivery_under_a_rate_starts_at_once_or_goes_back_and_keeps_its_turn() {
-        let limit = Duration::from_millis(20);
-        for (round_trip_ms, job_ms) in [(20, 500), (150, 900), (20, 3000)] {
-            let all = jobs_and_waits([10, round_trip_ms], Duration::from_millis(job_ms), limit);
-            assert_eq!(Vec::from_iter(all.iter().map(|(of, _)| *of)), [0, 1].repeat(4));
-            assert!(all.iter().all(|(of, waited)| *of == 0 || *waited <= limit), "{all:?}");
-        }
-    }
-
-    #[test]
-    fn a_leader_that_does_not_answer_holds_up_no_other_address() {
-        assert_eq!(jobs([10, 3_600_000]), [0; 8]);
+            (spacing, _, Some(_)) => (Alarm::Spacing, it.arrived_at + spacing),
+            (spacing, _, None) => (Alarm::Surplus, it.arrived_at + spacing),
+        })
     }
 }

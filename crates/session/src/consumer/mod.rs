@@ -10,9 +10,15 @@
 //! certain only for that time after its leader has confirmed it.
 
 mod credit;
+mod credit_line;
 mod deliveries;
+mod demand;
 mod leases;
+mod merging;
+mod prefetch;
+mod rotation;
 mod settlements;
+mod surplus;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,7 +41,8 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use crate::prefetch::Prefetch;
+pub use self::merging::{MergedConsumer, MergedHandout};
+use self::{demand::Demand, surplus::Returning};
 
 /// The consumer checks for leases to extend every lease duration divided by this.
 const EXTEND_CHECK_SHARE: u32 = 6;
@@ -329,7 +336,12 @@ pub struct Consumer {
     next_request: u64,
     unsent_credit_messages: u32,
     unsent_credit_bytes: u64,
-    prefetch: Prefetch,
+    demand: Demand,
+    /// It is one of several, and their [`MergedConsumer`] decides on its credit.
+    is_merged: bool,
+    /// Short jobs that have ended, and that no [`Demand`] has counted.
+    short_jobs: u32,
+    returning: Option<Returning>,
     /// Credit at the leader: messages that it may still send.
     granted: u32,
     /// Held messages that the application has not taken.
@@ -346,8 +358,8 @@ pub struct Consumer {
     refusal: Option<Refusal>,
     closing: bool,
     isolates_suspects: bool,
-    /// See [`Consumer::set_job_slots`].
-    job_slots: Option<u32>,
+    /// False: it holds no suspect.
+    may_hold_suspects: bool,
     /// Longest lease of any delivery so far.
     ///
     /// A delivery that waited in a buffer arrives with the rest of its lease, which can be zero.
@@ -388,10 +400,13 @@ impl Consumer {
     /// New subscription. It is made on the next connection.
     pub fn new(config: ConsumerConfig) -> Self {
         let next_request = (u64::from(config.tag) << 48) + 1;
-        let prefetch = Prefetch::new(config.prefetch, config.credit_messages);
+        let demand = Demand::new(config.prefetch, config.credit_messages);
         Self {
             config,
-            prefetch,
+            demand,
+            is_merged: false,
+            short_jobs: 0,
+            returning: None,
             granted: 0,
             untaken: 0,
             begun: VecDeque::new(),
@@ -419,7 +434,7 @@ impl Consumer {
             refusal: None,
             closing: false,
             isolates_suspects: false,
-            job_slots: None,
+            may_hold_suspects: false,
             lease: LEASE_MIN,
             next_extension_check: Instant(0),
             next_confirmation: None,
@@ -582,8 +597,12 @@ impl Consumer {
                 self.check_confirmations(now);
                 self.report_begun(now, out);
                 self.send_starts(out);
+                self.return_surplus(now, out);
                 if self.retry_at <= now {
                     self.send_settlements(now, out);
+                }
+                if !self.is_merged {
+                    self.demand.count_short_jobs(now, std::mem::take(&mut self.short_jobs));
                 }
                 // While there is credit, the leader may deliver released messages again at once. So
                 // the unsubscribe frame follows directly.
@@ -635,7 +654,7 @@ impl Consumer {
         } else {
             self.config.credit_messages.saturating_sub(held_messages)
         };
-        self.granted = free.min(self.window().saturating_sub(self.untaken));
+        self.granted = free.min(self.wanted().0.saturating_sub(self.untaken));
         self.may_receive = self.granted > 0;
         let subscribe = Subscribe {
             subscription: self.config.subscription,
@@ -759,15 +778,16 @@ impl Consumer {
                     .then_some(self.next_extension_check);
                 let retry = (!self.to_settle.is_empty()).then_some(self.retry_at);
                 let begun = self.begun.front().map(|(at, _)| *at + self.begun_linger());
-                [extension, self.next_confirmation, retry, begun].into_iter().flatten().min()
+                let surplus = self.surplus_deadline();
+                [extension, self.next_confirmation, retry, begun, surplus]
+                    .into_iter()
+                    .flatten()
+                    .min()
             }
             _ => None,
         }
     }
 }
-
-mod merging;
-pub use merging::{MergedConsumer, MergedHandout};
 
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,7 @@ use swarmmq_protocol::{
 
 use super::{
     Consumer, DEADLINE, DeliveryId, Handout, Message, PendingItem, PendingRequest,
-    RESUBSCRIBE_PAUSE, SettleResolution, SettleResult, Stage,
+    RESUBSCRIBE_PAUSE, SettleResolution, SettleResult, Stage, demand::SHORT_JOB_TIME_MAX,
 };
 
 impl Consumer {
@@ -75,6 +75,12 @@ impl Consumer {
                     else {
                         return;
                     };
+                    // Under a rate, a quick job says nothing about the next start.
+                    let has_run = message.is_followed && action != SettleAction::Release;
+                    let is_short = now.since(message.arrived_at) <= SHORT_JOB_TIME_MAX;
+                    if has_run && is_short && message.start_within.is_zero() {
+                        self.short_jobs += count_of(&ids) as u32;
+                    }
                     match action {
                         SettleAction::Ack => add(ids, message, action, reason),
                         _ => keys_of(ids).for_each(|id| add(id.span(1), message, action, reason)),

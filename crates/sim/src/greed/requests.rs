@@ -20,7 +20,7 @@ use swarmmq_protocol::{
     frame::{
         Begun, CloseLane, Credit, FRAME_HEADER_BYTES, FrameKind, Held, LeaseReceipt, OpenLane,
         Peek, Publish, Pull, Settle, SettleItem, SettleReceipt, Skip, StartAt, Subscribe,
-        Unsubscribe,
+        Unsubscribe, Withdraw,
     },
     id::{
         Address, Attempt, ClusterId, ConsumerId, DedupHash, GroupName, KeyHash, LaneName, Offset,
@@ -288,6 +288,7 @@ impl Requests {
             "Credit" => {
                 Frame::Credit(Credit { subscription: *id as u32, messages, bytes: 1 << 40 })
             }
+            "Withdraw" => Frame::Withdraw(Withdraw { subscription: *id as u32 }),
             "Begun" => {
                 let (subscription, items) = self.leases(subject);
                 Frame::Begun(Begun { subscription, items })

@@ -87,5 +87,7 @@ fn options(args: &RecvArgs) -> SubscribeOptions {
         .discard(true)
         // Messages are dropped only when `recv` stops, which is no fault of theirs.
         .retry_dropped(false)
+        // A run would take messages beyond the count.
+        .prefetch((args.exec.is_some() && args.number.is_some()).then_some(0))
         .credit_messages(args.left(0).clamp(1, credit_max) as u32)
 }

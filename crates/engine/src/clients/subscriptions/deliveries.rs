@@ -1,13 +1,11 @@
 //! Divides a consumer's credit among the leaders, and passes their messages on to it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
+use swarmmq_admin::format::FOURTH;
 use swarmmq_protocol::{
     error::Code,
-    frame::{Credit, Deliver, DeliverItem, Held, LeaseLost},
+    frame::{Credit, Deliver, DeliverItem, Held, LeaseLost, Withdraw},
     id::{Attempt, ConsumerId, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX},
     range_map::Key,
@@ -32,14 +30,9 @@ impl Clients {
     /// message each.
     pub(super) fn share(&mut self, cx: &mut Context, id: SubscriberId) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
-        let mut nodes: BTreeMap<NodeId, ShardIndex> = BTreeMap::new();
-        for (index, feed) in &subscriber.feeds {
-            if let Some((node, _)) = feed.from {
-                nodes.entry(node).or_insert(*index);
-            }
-        }
+        let mut nodes = subscriber.leaders();
         let (capacity, count) = (subscriber.capacity, nodes.len() as i64);
-        if capacity.messages <= 0 || capacity.bytes <= 0 {
+        if capacity.messages <= 0 || capacity.bytes <= 0 || subscriber.has_withdrawn {
             return;
         }
         let target = Allowance {
@@ -65,12 +58,35 @@ impl Clients {
         let Some(id) = self.subscription(connection, frame.subscription) else { return };
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let capacity = &mut subscriber.capacity;
+        if frame.messages > 0 && std::mem::take(&mut subscriber.has_withdrawn) {
+            capacity.messages = 0;
+        }
         capacity.messages =
             (capacity.messages + i64::from(frame.messages)).min(i64::from(CREDIT_MESSAGES_MAX));
         let bytes = i64::try_from(frame.bytes).unwrap_or(i64::MAX);
         capacity.bytes = capacity.bytes.saturating_add(bytes).min(CREDIT_BYTES_MAX as i64);
         self.unpark(cx, id);
         self.share(cx, id);
+    }
+
+    /// Takes back the shares of all leaders. Those of release 0.2 cannot do that, so before data
+    /// format 4 the credit stays.
+    pub(crate) fn withdraw(&mut self, cx: &mut Context, connection: ConnectionId, frame: Withdraw) {
+        let id = self.subscription(connection, frame.subscription);
+        let Some(id) = id.filter(|_| cx.shards.catalog().members.format >= FOURTH) else { return };
+        let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
+        (subscriber.has_withdrawn, subscriber.awaited) = (true, None);
+        for (node, index) in subscriber.leaders() {
+            let share = subscriber.shares.entry(node).or_default();
+            if let Ok(messages @ 1..) = u32::try_from(share.messages) {
+                share.messages = 0;
+                cx.actions.notify(
+                    node,
+                    index,
+                    ShardRequest::Withdraw { subscriber: id.0, messages },
+                );
+            }
+        }
     }
 
     fn unpark(&mut self, cx: &mut Context, id: SubscriberId) {

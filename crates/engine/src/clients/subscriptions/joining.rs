@@ -131,6 +131,7 @@ impl Clients {
                 messages: i64::from(frame.credit_messages),
                 bytes: i64::try_from(frame.credit_bytes).unwrap_or(i64::MAX),
             },
+            has_withdrawn: false,
             shares: BTreeMap::new(),
             owed: VecDeque::new(),
             awaited: None,

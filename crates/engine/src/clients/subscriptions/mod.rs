@@ -149,6 +149,9 @@ pub(crate) struct Subscriber {
     parked: VecDeque<Parked>,
     /// Credit of the client.
     capacity: Allowance,
+    /// The client has taken its message credit back. What is left of that only lets the messages
+    /// pass that are on their way: parked, they would overtake those that the client gives back.
+    has_withdrawn: bool,
     shares: BTreeMap<NodeId, Allowance>,
     /// Leaders whose messages went back unprocessed. They have the next turns, or else the nearest
     /// leader would win every race for scarce credit (promise P3).
@@ -243,6 +246,17 @@ impl Subscriber {
         let ((index, offset), _) = waiting.min_by_key(|(_, held)| held.order)?;
         let is_parked = |parked: &Parked| parked.index == index && parked.item.offset.0 == offset;
         (!self.parked.iter().any(is_parked)).then_some((index, Offset(offset)))
+    }
+
+    /// The nodes that deliver to it, each with one of its shards.
+    fn leaders(&self) -> BTreeMap<NodeId, ShardIndex> {
+        let mut nodes = BTreeMap::new();
+        for (index, feed) in &self.feeds {
+            if let Some((node, _)) = feed.from {
+                nodes.entry(node).or_insert(*index);
+            }
+        }
+        nodes
     }
 
     /// Leaves those of `leaders` that get credit now.

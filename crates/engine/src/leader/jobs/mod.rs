@@ -119,6 +119,7 @@ impl Leader {
             match fact {
                 JobFact::Record(accepted_as) => self.wake(cx, index, Wake::Record(accepted_as)),
                 JobFact::Name(name) => self.wake(cx, index, Wake::Name(name)),
+                JobFact::Ready(address) => self.announce_ready(cx, index, &address),
                 JobFact::Batch(id) => self.wake(cx, index, Wake::Batch(id)),
                 JobFact::Stream(stream) => self.continue_relay(cx, index, &stream),
                 JobFact::Schedule => cx.timers.set_by(Timer::Jobs, cx.now.monotonic),

@@ -4,7 +4,7 @@ use std::{ops::Bound, time::Duration};
 
 use swarmmq_admin::{
     access::Verb,
-    job::{JobResponse, JobVerb, RecordPage, RecordQuery, Sealed, Sought, Until},
+    job::{JobResponse, JobVerb, RecordPage, RecordQuery, Sealed, Sought, Until, WaitingPage},
 };
 use swarmmq_codec::Field;
 use swarmmq_protocol::{error::Code, id::Address, principal::PrincipalName};
@@ -68,13 +68,29 @@ impl Leader {
         if wakes.iter().any(|wake| matches!(wake, Wake::Name(_))) {
             cx.shards.quiet_mut(index).tells_names = true;
         }
+        if wakes.contains(&Wake::Ready) {
+            cx.shards.quiet_mut(index).tells_ready = true;
+        }
         self.jobs.waiters.insert((end, cx.numbers.next()), query, wakes);
         cx.timers.set_by(Timer::Jobs, end);
         self.carry_out(cx, index, work);
     }
 
     pub(super) fn wake(&mut self, cx: &mut Context, index: ShardIndex, wake: Wake) {
-        for query in self.jobs.waiters.take(index, wake) {
+        for query in self.jobs.waiters.take((index, wake), |_| true) {
+            self.serve_query(cx, query);
+        }
+    }
+
+    /// Answers the consumers for which messages now wait at `address`.
+    pub(super) fn announce_ready(
+        &mut self,
+        cx: &mut Context,
+        index: ShardIndex,
+        address: &Address,
+    ) {
+        let is_meant = |query: &Query| matches!(&query.verb, JobVerb::Waiting(it) if cx.shards[index].has_waiting(it, address, cx.now.wall));
+        for query in self.jobs.waiters.take((index, Wake::Ready), is_meant) {
             self.serve_query(cx, query);
         }
     }
@@ -91,7 +107,10 @@ impl Leader {
         match self.jobs.waiters.next_end() {
             Some(end) => cx.timers.set_by(Timer::Jobs, end),
             None => {
-                cx.shards.data().for_each(|index| cx.shards.quiet_mut(index).tells_names = false)
+                for index in cx.shards.data() {
+                    let shard = cx.shards.quiet_mut(index);
+                    (shard.tells_names, shard.tells_ready) = (false, false);
+                }
             }
         }
     }
@@ -115,6 +134,16 @@ impl Leader {
                     .data()
                     .address_of(*id, &rights::searchable(catalog, &identity));
                 JobResponse::Address(address.filter(rights::visible(catalog, &identity)))
+            }
+            JobVerb::Waiting(wanted) => {
+                let addresses = cx.shards[index].waiting(wanted, cx.now.wall);
+                if addresses.is_empty() && wanted.waits && may_wait {
+                    return Err(Unanswered::Waits(vec![Wake::Ready]));
+                }
+                JobResponse::Waiting(WaitingPage {
+                    addresses,
+                    shards: cx.shards.data().len() as u32,
+                })
             }
             JobVerb::Count(address) => JobResponse::Count(jobs.count(address)),
             JobVerb::ListKept(after) => kept(cx, (index, by), after.as_ref()),

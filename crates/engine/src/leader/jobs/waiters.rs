@@ -49,6 +49,8 @@ pub(super) enum Wake {
     Record(Offset),
     Name(DedupHash),
     Batch(BatchId),
+    /// Any address has ready messages.
+    Ready,
     Disk,
 }
 
@@ -77,10 +79,15 @@ impl Waiters {
         query
     }
 
-    /// Takes those that wait for `wake` in a shard.
-    pub(super) fn take(&mut self, index: ShardIndex, wake: Wake) -> Vec<Query> {
+    /// Takes those that wait for `wake` in a shard, and that `is_meant` accepts.
+    pub(super) fn take(
+        &mut self,
+        (index, wake): (ShardIndex, Wake),
+        is_meant: impl Fn(&Query) -> bool,
+    ) -> Vec<Query> {
         let from = self.by_wake.range((index, wake, (Instant(0), 0))..);
         let keys = from.take_while(|it| (it.0, it.1) == (index, wake)).map(|it| it.2);
+        let keys = keys.filter(|key| is_meant(&self.all[key].0));
         Vec::from_iter(keys).into_iter().map(|key| self.remove(key)).collect()
     }
 

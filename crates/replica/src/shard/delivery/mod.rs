@@ -431,6 +431,16 @@ impl Delivery {
         self.active.extend(self.runs.all.keys().flat_map(|address| self.runs.keys_of(address)));
     }
 
+    /// Whether `consumer` has a subscription to this group here.
+    pub(super) fn has_member(
+        &self,
+        address: &Address,
+        group: &GroupName,
+        consumer: ConsumerId,
+    ) -> bool {
+        self.runs.get(address, group).is_some_and(|run| run.subscriber_of(consumer).is_some())
+    }
+
     /// Whether a term is in progress.
     pub(super) fn is_serving(&self) -> bool {
         self.is_serving

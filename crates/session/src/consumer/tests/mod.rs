@@ -991,4 +991,5 @@ fn credit_used_by_a_repeated_delivery_is_returned() {
 }
 
 mod closing;
+mod merging;
 mod pair;

@@ -140,6 +140,7 @@ impl Worker {
         // The others fetch ahead.
         if machine.is_some() && rng.chance(500) {
             session.set_job_slots(slots);
+            session.allow_runs();
         }
         Self {
             name,
@@ -276,6 +277,7 @@ impl Worker {
                     machine.finish(id, worker::Settlement::ACK);
                 }
                 Action::Settle(settlement) => self.settle(now, id, settlement.action),
+                Action::GiveBack => self.settle(now, id, SettleAction::Release),
                 Action::MoveDeadline(_) | Action::Abandon => {}
             }
         }

@@ -58,11 +58,6 @@ impl Prefetch {
         }
     }
 
-    /// Notes that the application has got a message from elsewhere.
-    pub(super) fn stop_waiting(&mut self) {
-        self.is_waiting = false;
-    }
-
     /// Notes that the application took a message that had waited here for `waited`.
     pub(super) fn on_taken(&mut self, now: Instant, waited: Duration, count: u32) {
         (self.has_begun, self.is_waiting) = (true, false);

@@ -1,0 +1,121 @@
+//! Tells the driver which addresses below its wildcards a consumer should subscribe to.
+//!
+//! While it has a subscription for each, that is the list of all, twice a second. With more
+//! addresses than that, each shard says where messages wait as soon as there are any.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::{StreamExt, future::try_join_all, stream::FuturesUnordered};
+use swarmmq_admin::job::{JobResponse, JobVerb, WaitingQuery};
+use swarmmq_protocol::{
+    error::Code,
+    id::{Address, ConsumerId, GroupName, ShardId},
+};
+use tokio::{sync::oneshot, time::sleep};
+
+use crate::{
+    Error, SwarmMq,
+    commands::{Admission, Command},
+};
+
+/// Pause between two lists of addresses, after an error, and while addresses wait for places.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Time that new subscriptions get to reach their shard, which would name them again until then.
+const JOINING_TIME: Duration = Duration::from_millis(10);
+/// Subscriptions that stay free, so that an address with a new message need not wait for one.
+const SPARE_PLACES: usize = 128;
+
+/// Follows the wildcards of one consumer.
+pub(crate) struct Watcher {
+    pub(crate) client: SwarmMq,
+    /// Number of the consumer in its driver.
+    pub(crate) number: u64,
+    pub(crate) id: ConsumerId,
+    pub(crate) group: GroupName,
+    pub(crate) wildcards: Vec<Address>,
+}
+
+impl Watcher {
+    /// Runs until the client ends. `is_large`: addresses may wait for places already.
+    pub(crate) async fn run(self, is_large: bool) {
+        if !is_large {
+            sleep(PAUSE).await;
+        }
+        while !self.client.commands.is_closed() {
+            match self.follow().await {
+                // Before data format 4 the addresses take turns, whether they have messages or not.
+                Ok(()) | Err(Error::Failed { code: Code::Version, .. }) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot list new addresses; their messages wait")
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Offers all addresses once. If they are too many, it continues with those that have messages.
+    async fn follow(&self) -> Result<(), Error> {
+        let all = self.client.matching(&self.wildcards).await?;
+        if self.offer(all, 0).await? == (Admission::Crowded { can_search: true }) {
+            try_join_all(Vec::from_iter(self.wildcards.iter().map(|it| self.search(it)))).await?;
+        }
+        Ok(())
+    }
+
+    async fn offer(&self, addresses: BTreeSet<Address>, spare: usize) -> Result<Admission, Error> {
+        let (reply, admission) = oneshot::channel();
+        let command = Command::Matched { number: self.number, addresses, spare, reply };
+        self.client.commands.send(command).map_err(|_| Error::Closed)?;
+        admission.await.map_err(|_| Error::Closed)
+    }
+
+    /// Keeps one query open at each shard. Ends only with an error.
+    async fn search(&self, wildcard: &Address) -> Result<(), Error> {
+        let (wildcard, group, consumer) = (wildcard.clone(), self.group.clone(), self.id);
+        let first = WaitingQuery { wildcard, group, consumer, after: None, waits: false };
+        // The consumer has subscribed there, so that shard serves. It knows the number of all.
+        let own = self.client.shards_of(&first.wildcard).await?;
+        let mut queried = BTreeSet::from_iter(own);
+        let mut open = FuturesUnordered::from_iter(
+            queried.iter().map(|it| self.query_shard(*it, first.clone())),
+        );
+        while let Some(result) = open.next().await {
+            let (shard, next, shards) = result?;
+            open.push(self.query_shard(shard, next));
+            for new in (0..shards).map(ShardId).filter(|it| queried.insert(*it)) {
+                open.push(self.query_shard(new, first.clone()));
+            }
+        }
+        Err(Error::unexpected())
+    }
+
+    /// Offers what one shard names. Returns it with its next query, and the number of all shards.
+    async fn query_shard(
+        &self,
+        shard: ShardId,
+        query: WaitingQuery,
+    ) -> Result<(ShardId, WaitingQuery, u32), Error> {
+        let page = match self.client.link().job(shard, JobVerb::Waiting(query.clone())).await {
+            Ok(Some(JobResponse::Waiting(page))) => page,
+            Ok(_) => return Err(Error::unexpected()),
+            Err(error @ (Error::Closed | Error::Failed { code: Code::Version, .. })) => {
+                return Err(error);
+            }
+            // One shard must not hold up the others.
+            Err(error) => {
+                tracing::warn!(%error, shard = shard.0, "cannot ask where messages wait");
+                sleep(PAUSE).await;
+                return Ok((shard, query, 0));
+            }
+        };
+        let after = page.addresses.last().cloned();
+        let addresses = BTreeSet::from_iter(page.addresses);
+        let is_empty = addresses.is_empty();
+        match self.offer(addresses, SPARE_PLACES).await? {
+            Admission::Complete if is_empty => {}
+            Admission::Complete => sleep(JOINING_TIME).await,
+            Admission::Crowded { .. } => sleep(PAUSE).await,
+        }
+        Ok((shard, WaitingQuery { after, waits: true, ..query }, page.shards))
+    }
+}
