@@ -150,7 +150,9 @@ impl Leader {
     /// Lets the shards of a consumer use the credit that it has now.
     fn offer_credit(&mut self, cx: &mut Context, id: SubscriberId) {
         let consumer = &self.remote_consumers[&id];
-        consumer.shards.iter().for_each(|shard| cx.shards.mark(*shard));
+        for shard in &consumer.shards {
+            cx.shards.get_mut(*shard).requests().credit_arrived(id);
+        }
         if consumer.shards.len() > 1 || consumer.is_awaited {
             self.granted.insert(id);
         }

@@ -301,13 +301,7 @@ impl Shard {
                     work.jobs.extend(event.names().map(JobFact::Name));
                 }
                 for fact in facts {
-                    match fact {
-                        Fact::Job(fact) => work.jobs.push(fact.clone()),
-                        Fact::Ready(address) if self.tells_ready => {
-                            work.jobs.push(JobFact::Ready(address.clone()));
-                        }
-                        _ => {}
-                    }
+                    work.jobs.extend(job_fact(fact, self.tells_ready));
                     self.tracer.follow(now, &self.delivery, fact);
                     self.delivery.follow(now, state, event, fact);
                 }
@@ -436,5 +430,14 @@ impl Shard {
     /// Whether a leadership transfer from this replica is in progress. It can still fail.
     pub fn is_handing_over(&self) -> bool {
         self.is_leader() && self.group.consensus().is_transferring()
+    }
+}
+
+/// What the node has to know of `fact` for jobs, and for consumers that wait below a wildcard.
+fn job_fact(fact: &Fact, tells_ready: bool) -> Option<JobFact> {
+    match fact {
+        Fact::Job(fact) => Some(fact.clone()),
+        Fact::Ready(address) if tells_ready => Some(JobFact::Ready(address.clone())),
+        _ => None,
     }
 }

@@ -139,6 +139,11 @@ impl Requests<'_> {
         self.delivery.pull(self.state, request, ticket)
     }
 
+    /// Notes that `subscriber` has new credit. A group without any is not looked at again before.
+    pub fn credit_arrived(&mut self, subscriber: SubscriberId) {
+        self.delivery.credit_arrived(subscriber);
+    }
+
     /// Offers its ready messages to the credit of `subscriber`, before a flush lets the shards
     /// compete for it. Returns whether the subscription gets any.
     pub fn plan_for(&mut self, now: Now, subscriber: SubscriberId, credits: &mut Credits) -> bool {

@@ -79,6 +79,8 @@ impl State {
             Expiry | DeadLetterExpiry => (queue.address == address).then_some(JobState::Expired),
             Loss | DeadLetterPurge => None,
             Eviction | MinimumAge => return,
+            // The first worker of a large batch must not cost a walk over its jobs.
+            FirstGroup if deletion.skipped.is_empty() => return,
             // What the other groups have settled has succeeded.
             GroupRemoval => return self.follow_command(&address, true, facts),
             Purge | AddressRemoval | Seek | FirstGroup => {

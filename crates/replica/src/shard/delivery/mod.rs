@@ -378,7 +378,7 @@ pub(super) struct Delivery {
     is_serving: bool,
     runs: GroupDeliveries,
     members: BTreeMap<SubscriberId, JoinedConsumer>,
-    /// Groups that have changed, or have ready messages and wait for credit.
+    /// Groups that have changed, or have ready messages and credit that they cannot use yet.
     active: BTreeSet<GroupKey>,
     /// Groups with messages to send. The first one has waited longest for its turn.
     sending: VecDeque<GroupKey>,
@@ -996,6 +996,15 @@ impl Delivery {
         is_served
     }
 
+    /// Lets the group of `subscriber` use the credit that it has got.
+    pub(super) fn credit_arrived(&mut self, subscriber: SubscriberId) {
+        if let Some(JoinedConsumer { key, .. }) = self.members.get(&subscriber)
+            && !self.active.contains(key)
+        {
+            self.active.insert(key.clone());
+        }
+    }
+
     /// Requests checkouts for the active groups, and sets their timers.
     pub(super) fn plan(&mut self, now: Now, state: &State, credits: &mut Credits) {
         for key in std::mem::take(&mut self.active) {
@@ -1024,7 +1033,10 @@ impl Delivery {
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
                 self.sending.push_back(key.clone());
             }
-            if has_more {
+            // Otherwise only new credit can change anything, and that activates the group.
+            if has_more
+                && (run.rotation.iter().any(|it| credits.is_left(it)) || !run.pulls.is_idle())
+            {
                 self.active.insert(key);
             }
         }
