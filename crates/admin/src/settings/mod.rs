@@ -277,7 +277,7 @@ settings! {
         "How long nodes keep their log, so that the next backup has every moment since the previous one. Once a backup exists, they also keep its last 2 GiB";
     "batch.ack_linger" => AckLinger, ack_linger: Duration = ms(4), Time(ms(0), ms(100)),
         Revert::ByNode,
-        "Longest time that an acknowledgement waits for a new message to share its disk write";
+        "Longest time that an acknowledgement waits for a new message, or the next run of its worker, to share a disk write";
     "batch.write_pause" => WritePause, write_pause: Duration = ms(0), Time(ms(0), ms(1_250)),
         Revert::ByNode,
         "Least time between two writes of a node's log. It saves syncs, and adds to the latency of every message";

@@ -245,7 +245,7 @@ impl Consumers {
         else {
             return Admission::Complete;
         };
-        let (addresses, lacking) = state.next_addresses(matched, places);
+        let (addresses, lacking) = state.next_addresses(matched, places, spare == 0);
         state.free_places(now, places.0, (addresses.len(), lacking + spare));
         for address in addresses {
             let Some(tag) = tags.consumer(number) else {
@@ -529,6 +529,7 @@ impl State {
         &mut self,
         mut matched: BTreeSet<Address>,
         (max, free): (usize, usize),
+        is_whole_list: bool,
     ) -> (Vec<Address>, usize) {
         let mut named = BTreeSet::from_iter(self.named.iter().cloned());
         matched.retain(|address| !named.contains(address));
@@ -539,7 +540,11 @@ impl State {
         }
         let places =
             if self.can_take_turns() { max.saturating_sub(own).min(free) } else { usize::MAX };
-        let places = places.saturating_sub(named.len());
+        let mut places = places.saturating_sub(named.len());
+        // Some stay free for the addresses at which messages turn out to wait.
+        if is_whole_list && matched.len() > places {
+            places = places.saturating_sub(max / 8);
+        }
         let lacking = matched.len().saturating_sub(places);
         let later =
             self.latest.as_ref().map(|latest| matched.split_off(latest)).unwrap_or_default();

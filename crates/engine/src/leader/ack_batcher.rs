@@ -1,7 +1,8 @@
-//! Delays acknowledgements of deliveries so that they share a disk write with new messages.
+//! Delays acknowledgements of deliveries so that they share a disk write with other events.
 //!
 //! An acknowledgement costs as much as a message: a log entry, a packet to each follower and back,
-//! and a sync on each replica. While messages keep arriving, it can share theirs.
+//! and a sync on each replica. While messages keep arriving, it can share theirs. That of a
+//! worker with a run can share the write of its next checkout.
 //!
 //! An acknowledgement waits only where nothing depends on it, and at most `batch.ack_linger`.
 //! If messages arrive less often, it does not wait. The trade-off is that of Nagle's algorithm (RFC
@@ -10,7 +11,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::time::Instant;
-use swarmmq_replica::shard::set::ShardIndex;
+use swarmmq_replica::shard::{requests::Company, set::ShardIndex};
 
 /// Acknowledgements that are written at once after one that waited in vain.
 const SKIP_AFTER_MISS: u32 = 16;
@@ -37,8 +38,16 @@ impl AckBatcher {
         }
     }
 
-    /// Whether an acknowledgement may wait: more messages are likely to arrive in time.
-    pub(crate) fn may_wait(&mut self, now: Instant) -> bool {
+    /// What an acknowledgement may wait for.
+    pub(crate) fn company(&mut self, now: Instant, works_on_run: bool) -> Option<Company> {
+        if works_on_run && !self.linger_max.is_zero() {
+            return Some(Company::Checkout);
+        }
+        self.may_wait(now).then_some(Company::Message)
+    }
+
+    /// Whether more messages are likely to arrive in time.
+    fn may_wait(&mut self, now: Instant) -> bool {
         if self.skips > 0 {
             self.skips -= 1;
             return false;
@@ -53,9 +62,12 @@ impl AckBatcher {
     }
 
     /// Adds a shard whose acknowledgements may wait. Returns until when.
-    pub(crate) fn add(&mut self, shard: ShardIndex) -> Instant {
+    pub(crate) fn add(&mut self, now: Instant, shard: ShardIndex, company: Company) -> Instant {
         self.waiting.insert(shard);
-        self.expected_by().expect("they wait only for expected messages")
+        match company {
+            Company::Message => self.expected_by().expect("they wait only for expected messages"),
+            Company::Checkout => now + self.linger_max,
+        }
     }
 
     /// Returns all shards with waiting acknowledgements. Called when something else is being
@@ -92,9 +104,18 @@ mod tests {
         ack_batcher.message_accepted(at(1_000));
         ack_batcher.message_accepted(at(1_000));
         assert!(ack_batcher.may_wait(at(1_500)));
-        assert_eq!(ack_batcher.add(3.into()), at(3_000));
+        assert_eq!(ack_batcher.add(at(1_500), 3.into(), Company::Message), at(3_000));
         assert_eq!(ack_batcher.take().into_iter().collect::<Vec<_>>(), [3.into()]);
         assert!(ack_batcher.take().is_empty());
+    }
+
+    #[test]
+    fn acks_of_a_run_wait_for_its_next_checkout_unless_the_setting_is_zero() {
+        let mut ack_batcher = batcher();
+        assert_eq!(ack_batcher.company(at(0), false), None);
+        assert_eq!(ack_batcher.company(at(0), true), Some(Company::Checkout));
+        assert_eq!(ack_batcher.add(at(0), 1.into(), Company::Checkout), at(4_000));
+        assert_eq!(AckBatcher::default().company(at(0), true), None);
     }
 
     #[test]
@@ -113,7 +134,7 @@ mod tests {
         let mut ack_batcher = batcher();
         ack_batcher.message_accepted(at(0));
         ack_batcher.message_accepted(at(1_000));
-        ack_batcher.add(2.into());
+        ack_batcher.add(at(1_500), 2.into(), Company::Message);
         assert_eq!(ack_batcher.take_overdue().into_iter().collect::<Vec<_>>(), [2.into()]);
         for n in 0..u64::from(SKIP_AFTER_MISS) {
             ack_batcher.message_accepted(at(4_000 + n));

@@ -164,17 +164,21 @@ impl Leader {
         });
         let ranges = acks.iter().map(|it| (Offset(it.start), count_of(it) as u32)).collect();
         let ticket = self.ticket(cx, waiting);
-        let may_wait = !cx.is_draining && self.ack_batcher.may_wait(cx.now.monotonic);
-        let consumer = &self.remote_consumers[&id];
+        let (consumer, now) = (&self.remote_consumers[&id], cx.now.monotonic);
         let shard = cx.shards.get_mut(index);
+        let company = match cx.is_draining {
+            true => None,
+            false => self.ack_batcher.company(now, shard.requests().works_on_run(id)),
+        };
         if shard.requests().settle_ranges(
             &consumer.address,
             &consumer.group,
             ranges,
             ticket,
-            may_wait,
-        ) {
-            cx.timers.set_by(Timer::Acks, self.ack_batcher.add(index));
+            company,
+        ) && let Some(company) = company
+        {
+            cx.timers.set_by(Timer::Acks, self.ack_batcher.add(now, index, company));
         }
         let is_decided = shard.requests().settles_early();
         if is_decided {

@@ -30,6 +30,15 @@ use super::{
 };
 use crate::time::Now;
 
+/// What acknowledgements wait for, so that they share its disk write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Company {
+    /// The next message that is published.
+    Message,
+    /// The next checkout of their consumer, which [works on a run](Requests::works_on_run).
+    Checkout,
+}
+
 /// The part of a shard that serves requests.
 pub struct Requests<'a> {
     /// Why this replica serves none. `None`: it leads.
@@ -225,10 +234,16 @@ impl Requests<'_> {
         Ok(is_done)
     }
 
+    /// Whether `subscriber` works through a run, and needs nothing that its acknowledgements free.
+    /// Its next checkout is then due soon.
+    pub fn works_on_run(&mut self, subscriber: SubscriberId) -> bool {
+        self.delivery.works_on_run(self.state, subscriber)
+    }
+
     /// Proposes the acknowledgements of many messages at once. The caller has checked each with
     /// [`Requests::check_ack`].
     ///
-    /// With `may_wait` they can wait for other events, or for [`Requests::stop_lingering`], so that
+    /// With `company` they can wait for other events, or for [`Requests::stop_lingering`], so that
     /// they share a disk write. They wait only if no consumer in the group needs what they free.
     /// Returns whether they wait.
     pub fn settle_ranges(
@@ -237,14 +252,18 @@ impl Requests<'_> {
         group: &GroupName,
         ranges: Vec<(Offset, u32)>,
         ticket: Ticket,
-        may_wait: bool,
+        company: Option<Company>,
     ) -> bool {
         debug_assert!(ranges.is_sorted(), "the caller has sorted the acknowledgements");
         let alone = self.proposals.can_linger();
         let event = Event::Settled { address: address.clone(), group: group.clone(), ranges };
         let ticket = (!self.settles_early()).then_some(ticket);
         self.push(event, ticket);
-        let waits = may_wait && alone && self.delivery.is_drained(self.state, address, group);
+        let waits = match company.filter(|_| alone) {
+            Some(Company::Message) => self.delivery.is_drained(self.state, address, group),
+            Some(Company::Checkout) => true,
+            None => false,
+        };
         self.proposals.linger(waits);
         waits
     }

@@ -248,6 +248,11 @@ impl GroupDelivery {
         }
     }
 
+    /// Whether any message was begun within about [`BEGUN_LINGER`].
+    pub(super) fn has_begun_lately(&self) -> bool {
+        self.unlogged.is_some()
+    }
+
     /// The begun messages that have to be logged by `time`.
     pub(super) fn take_unlogged(&mut self, time: Instant) -> Vec<(Offset, Attempt)> {
         let (_, mut items) = self.unlogged.take_if(|(at, _)| *at <= time).unwrap_or_default();

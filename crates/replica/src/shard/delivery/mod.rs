@@ -1086,6 +1086,28 @@ impl Delivery {
             && group.ready(queue.indexed(), state.time, state.next_limits(group)).next().is_none()
     }
 
+    /// Whether `subscriber` has begun one message and holds another, and no key waits for either.
+    /// Cost: O(runs of its leases).
+    pub(super) fn works_on_run(&mut self, state: &State, subscriber: SubscriberId) -> bool {
+        let Some(JoinedConsumer { key, holder, .. }) = self.members.get(&subscriber) else {
+            return false;
+        };
+        let (Some(run), Some(queue)) = (self.runs.get_mut(key), state.queues.get(&key.0)) else {
+            return false;
+        };
+        // A quick loop reports nothing as begun, and must not pay for the walk.
+        if !run.has_begun_lately() {
+            return false;
+        }
+        let (mut has_begun, mut has_more) = (false, false);
+        for (_, watch) in run.watches.held_by(holder.consumer).filter(|it| it.1.ending.is_none()) {
+            has_begun |= watch.is_begun;
+            has_more |= !watch.is_begun;
+        }
+        let group = queue.groups.get(&key.1).filter(|_| has_begun && has_more);
+        group.is_some_and(|group| !group.may_wait_for_key(queue.indexed()))
+    }
+
     /// Number of subscriptions of `group`. All clients that pull count as one more.
     pub(super) fn consumers(&self, address: &Address, group: &GroupName) -> u64 {
         self.runs
