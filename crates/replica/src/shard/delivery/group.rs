@@ -169,6 +169,8 @@ pub(super) struct GroupDelivery {
     pub(super) outbox: VecDeque<Unsent>,
     /// The group is among those that take turns in sending.
     pub(super) is_sending: bool,
+    /// It has ready messages, and only new credit can lease them. Until then it is not active.
+    pub(super) awaits_credit: bool,
     /// Begun messages that the log does not know as such, and when it has to.
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,

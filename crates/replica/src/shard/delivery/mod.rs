@@ -999,7 +999,7 @@ impl Delivery {
     /// Lets the group of `subscriber` use the credit that it has got.
     pub(super) fn credit_arrived(&mut self, subscriber: SubscriberId) {
         if let Some(JoinedConsumer { key, .. }) = self.members.get(&subscriber)
-            && !self.active.contains(key)
+            && self.runs.get_mut(key).is_some_and(|run| std::mem::take(&mut run.awaits_credit))
         {
             self.active.insert(key.clone());
         }
@@ -1033,10 +1033,9 @@ impl Delivery {
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
                 self.sending.push_back(key.clone());
             }
-            // Otherwise only new credit can change anything, and that activates the group.
-            if has_more
-                && (run.rotation.iter().any(|it| credits.is_left(it)) || !run.pulls.is_idle())
-            {
+            let has_credit = || run.rotation.iter().any(|it| credits.is_left(it));
+            run.awaits_credit = has_more && run.pulls.is_idle() && !has_credit();
+            if has_more && !run.awaits_credit {
                 self.active.insert(key);
             }
         }
@@ -1092,13 +1091,11 @@ impl Delivery {
         let Some(JoinedConsumer { key, holder, .. }) = self.members.get(&subscriber) else {
             return false;
         };
-        let (Some(run), Some(queue)) = (self.runs.get_mut(key), state.queues.get(&key.0)) else {
+        // A quick loop reports nothing as begun, and must not pay for the walk.
+        let run = self.runs.get_mut(key).filter(|run| run.has_begun_lately());
+        let Some((run, queue)) = run.and_then(|run| Some((run, state.queues.get(&key.0)?))) else {
             return false;
         };
-        // A quick loop reports nothing as begun, and must not pay for the walk.
-        if !run.has_begun_lately() {
-            return false;
-        }
         let (mut has_begun, mut has_more) = (false, false);
         for (_, watch) in run.watches.held_by(holder.consumer).filter(|it| it.1.ending.is_none()) {
             has_begun |= watch.is_begun;
