@@ -11,7 +11,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use swarmmq_protocol::time::Instant;
-use swarmmq_replica::shard::{requests::Company, set::ShardIndex};
+use swarmmq_replica::shard::{requests::AckBatching, set::ShardIndex};
 
 /// Acknowledgements that are written at once after one that waited in vain.
 const SKIP_AFTER_MISS: u32 = 16;
@@ -39,11 +39,11 @@ impl AckBatcher {
     }
 
     /// What an acknowledgement may wait for.
-    pub(crate) fn company(&mut self, now: Instant, works_on_run: bool) -> Option<Company> {
+    pub(crate) fn batching(&mut self, now: Instant, works_on_run: bool) -> Option<AckBatching> {
         if works_on_run && !self.linger_max.is_zero() {
-            return Some(Company::Checkout);
+            return Some(AckBatching::WithCheckout);
         }
-        self.may_wait(now).then_some(Company::Message)
+        self.may_wait(now).then_some(AckBatching::WithMessage)
     }
 
     /// Whether more messages are likely to arrive in time.
@@ -62,11 +62,18 @@ impl AckBatcher {
     }
 
     /// Adds a shard whose acknowledgements may wait. Returns until when.
-    pub(crate) fn add(&mut self, now: Instant, shard: ShardIndex, company: Company) -> Instant {
+    pub(crate) fn add(
+        &mut self,
+        now: Instant,
+        shard: ShardIndex,
+        batching: AckBatching,
+    ) -> Instant {
         self.waiting.insert(shard);
-        match company {
-            Company::Message => self.expected_by().expect("they wait only for expected messages"),
-            Company::Checkout => now + self.linger_max,
+        match batching {
+            AckBatching::WithMessage => {
+                self.expected_by().expect("they wait only for expected messages")
+            }
+            AckBatching::WithCheckout => now + self.linger_max,
         }
     }
 
@@ -104,7 +111,7 @@ mod tests {
         ack_batcher.message_accepted(at(1_000));
         ack_batcher.message_accepted(at(1_000));
         assert!(ack_batcher.may_wait(at(1_500)));
-        assert_eq!(ack_batcher.add(at(1_500), 3.into(), Company::Message), at(3_000));
+        assert_eq!(ack_batcher.add(at(1_500), 3.into(), AckBatching::WithMessage), at(3_000));
         assert_eq!(ack_batcher.take().into_iter().collect::<Vec<_>>(), [3.into()]);
         assert!(ack_batcher.take().is_empty());
     }
@@ -112,10 +119,10 @@ mod tests {
     #[test]
     fn acks_of_a_run_wait_for_its_next_checkout_unless_the_setting_is_zero() {
         let mut ack_batcher = batcher();
-        assert_eq!(ack_batcher.company(at(0), false), None);
-        assert_eq!(ack_batcher.company(at(0), true), Some(Company::Checkout));
-        assert_eq!(ack_batcher.add(at(0), 1.into(), Company::Checkout), at(4_000));
-        assert_eq!(AckBatcher::default().company(at(0), true), None);
+        assert_eq!(ack_batcher.batching(at(0), false), None);
+        assert_eq!(ack_batcher.batching(at(0), true), Some(AckBatching::WithCheckout));
+        assert_eq!(ack_batcher.add(at(0), 1.into(), AckBatching::WithCheckout), at(4_000));
+        assert_eq!(AckBatcher::default().batching(at(0), true), None);
     }
 
     #[test]
@@ -134,7 +141,7 @@ mod tests {
         let mut ack_batcher = batcher();
         ack_batcher.message_accepted(at(0));
         ack_batcher.message_accepted(at(1_000));
-        ack_batcher.add(at(1_500), 2.into(), Company::Message);
+        ack_batcher.add(at(1_500), 2.into(), AckBatching::WithMessage);
         assert_eq!(ack_batcher.take_overdue().into_iter().collect::<Vec<_>>(), [2.into()]);
         for n in 0..u64::from(SKIP_AFTER_MISS) {
             ack_batcher.message_accepted(at(4_000 + n));

@@ -166,19 +166,19 @@ impl Leader {
         let ticket = self.ticket(cx, waiting);
         let (consumer, now) = (&self.remote_consumers[&id], cx.now.monotonic);
         let shard = cx.shards.get_mut(index);
-        let company = match cx.is_draining {
+        let batching = match cx.is_draining {
             true => None,
-            false => self.ack_batcher.company(now, shard.requests().works_on_run(id)),
+            false => self.ack_batcher.batching(now, shard.requests().works_on_run(id)),
         };
         if shard.requests().settle_ranges(
             &consumer.address,
             &consumer.group,
             ranges,
             ticket,
-            company,
-        ) && let Some(company) = company
+            batching,
+        ) && let Some(batching) = batching
         {
-            cx.timers.set_by(Timer::Acks, self.ack_batcher.add(now, index, company));
+            cx.timers.set_by(Timer::Acks, self.ack_batcher.add(now, index, batching));
         }
         let is_decided = shard.requests().settles_early();
         if is_decided {

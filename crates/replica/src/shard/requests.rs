@@ -32,11 +32,11 @@ use crate::time::Now;
 
 /// What acknowledgements wait for, so that they share its disk write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Company {
+pub enum AckBatching {
     /// The next message that is published.
-    Message,
+    WithMessage,
     /// The next checkout of their consumer, which [works on a run](Requests::works_on_run).
-    Checkout,
+    WithCheckout,
 }
 
 /// The part of a shard that serves requests.
@@ -243,7 +243,7 @@ impl Requests<'_> {
     /// Proposes the acknowledgements of many messages at once. The caller has checked each with
     /// [`Requests::check_ack`].
     ///
-    /// With `company` they can wait for other events, or for [`Requests::stop_lingering`], so that
+    /// With `batching` they can wait for other events, or for [`Requests::stop_lingering`], so that
     /// they share a disk write. They wait only if no consumer in the group needs what they free.
     /// Returns whether they wait.
     pub fn settle_ranges(
@@ -252,16 +252,16 @@ impl Requests<'_> {
         group: &GroupName,
         ranges: Vec<(Offset, u32)>,
         ticket: Ticket,
-        company: Option<Company>,
+        batching: Option<AckBatching>,
     ) -> bool {
         debug_assert!(ranges.is_sorted(), "the caller has sorted the acknowledgements");
         let alone = self.proposals.can_linger();
         let event = Event::Settled { address: address.clone(), group: group.clone(), ranges };
         let ticket = (!self.settles_early()).then_some(ticket);
         self.push(event, ticket);
-        let waits = match company.filter(|_| alone) {
-            Some(Company::Message) => self.delivery.is_drained(self.state, address, group),
-            Some(Company::Checkout) => true,
+        let waits = match batching.filter(|_| alone) {
+            Some(AckBatching::WithMessage) => self.delivery.is_drained(self.state, address, group),
+            Some(AckBatching::WithCheckout) => true,
             None => false,
         };
         self.proposals.linger(waits);
