@@ -178,7 +178,7 @@ fn many_unfinished_frames_cost_only_the_memory_of_their_bytes() {
             assert_eq!(receive(&mut reader, &bytes, 4 << 10).0, Ok(()));
             readers.push(reader);
         }
-        let grown = status("VmRSS") - resident;
+        let grown = status("VmRSS").saturating_sub(resident);
         assert!(
             grown <= count * (received + BESIDE_BYTES),
             "{count} connections sent {received} bytes each: {grown} resident"

@@ -25,7 +25,7 @@ use std::{
 };
 
 use rustix::{
-    process::{Pid, Signal, kill_process},
+    process::{Pid, Signal, getppid, kill_process},
     time::{ClockId, clock_gettime},
 };
 use swarmmq_client::DeathToken;
@@ -40,6 +40,8 @@ use crate::support::{
 
 /// Hidden subcommand that runs the guard.
 const COMMAND: &str = "guard-commands";
+/// Longest wait for the exit of `recv`. Its messages go to other workers after 2 s.
+const EXIT_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The guard, as `recv` sees it.
 pub(super) struct Guard {
@@ -146,6 +148,7 @@ struct Watched {
 
 /// Runs the guard process.
 pub(crate) fn run(target: &Target) -> Outcomes<u8> {
+    let parent = getppid();
     let (sender, lines) = mpsc::sync_channel(256);
     std::thread::spawn(move || {
         std::io::stdin().lock().lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
@@ -160,12 +163,24 @@ pub(crate) fn run(target: &Target) -> Outcomes<u8> {
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
+    if !jobs.is_empty() {
+        await_exit_of(parent);
+    }
     let survivors: usize = jobs.values().map(|watched| watched.job.stop(Duration::ZERO)).sum();
     if jobs.is_empty() || survivors > 0 {
         return Ok(0);
     }
     let addresses = Vec::from_iter(jobs.values().map(|watched| watched.address.as_str()));
     wait(report_death(target, &consumer, &addresses))
+}
+
+/// The pipe closes a moment before `recv` has exited. A job that is stopped in between gets SIGHUP
+/// from the kernel, and the children that only their parent leads to would be lost.
+fn await_exit_of(parent: Option<Pid>) {
+    let until = monotonic() + EXIT_TIME_MAX;
+    while getppid() == parent && monotonic() < until {
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 /// If this fails, the messages return when their leases end.
