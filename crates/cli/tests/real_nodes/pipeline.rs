@@ -10,6 +10,9 @@ use crate::{cluster::figures, machine::pause, nodes::Nodes};
 
 const STEPS: [&str; 4] = ["order", "charge", "invoice", "ship"];
 const KILL_PAUSE: Duration = Duration::from_secs(2);
+/// Each new leader grants a full lease again. A longer one of a worker that has died together with
+/// its gateway would never end while the kills last.
+const LEASE: Duration = Duration::from_secs(3);
 const TIME_MAX: Duration = Duration::from_mins(10);
 
 fn runtime() -> Runtime {
@@ -38,7 +41,7 @@ fn start_worker(options: &Options, step: usize) -> Runtime {
 /// The group `audit` of each step keeps all that the step has stored.
 async fn send_orders(client: &SwarmMq, count: u32) {
     for step in STEPS {
-        let options = AddressOptions::default().attempts_max(1000);
+        let options = AddressOptions::default().attempts_max(1000).lease(LEASE);
         client.create_address(step, Order::None, options).await.unwrap();
         for group in ["default", "audit"] {
             client.create_group(step, group, None).await.unwrap();

@@ -115,9 +115,16 @@ impl<'a> Facts<'a> {
 
     /// Whether a job was stored, or can have ended without a record just before a restored moment.
     pub(super) fn may_be_stored(&self, job: JobId) -> bool {
-        let may_be_settled = |group| !self.candidates(job, group, Duration::MAX).is_empty();
+        let may_be_last = |it: &Attempt| {
+            let is_last = |how| how == Failure::GiveUp || it.failures + 1 >= self.attempts_max(job);
+            it.failure.is_some_and(|(how, request)| request.is_possible() && is_last(how))
+        };
+        let may_have_ended = |group| {
+            !self.candidates(job, group, Duration::MAX).is_empty()
+                || self.all_attempts(job, group).any(|(_, it)| may_be_last(it))
+        };
         self.is_stored(job)
-            || !self.history.jobs[job].options.keeps_record && self.groups(job).all(may_be_settled)
+            || !self.history.jobs[job].options.keeps_record && self.groups(job).all(may_have_ended)
     }
 
     pub(super) fn jobs(&self) -> impl Iterator<Item = (JobId, &'a Job)> + use<'a> {
