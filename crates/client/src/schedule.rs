@@ -360,9 +360,13 @@ fn without_record<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
-/// Whether the same tick can succeed later.
+/// Whether the schedule can go on after this error.
+///
+/// The options of its message were checked at its start. So the cluster refuses them only if its
+/// clock was set back under a tick, which would then expire before it is due.
 fn can_pass(error: &Error) -> bool {
-    link::can_pass(error) || matches!(error, Error::Unknown { .. })
+    link::can_pass(error)
+        || matches!(error, Error::Unknown { .. } | Error::Failed { code: Code::BadDelivery, .. })
 }
 
 #[cfg(test)]

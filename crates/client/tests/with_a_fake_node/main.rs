@@ -10,3 +10,4 @@ mod keepalive;
 mod keys;
 mod producing;
 mod requests;
+mod schedules;
