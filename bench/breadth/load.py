@@ -42,6 +42,8 @@ class Load:
     shards: int = 1
     keys: int = 0
     """Distinct keys, which take turns. 0 is no key; see also `KEY_FOR_EACH`."""
+    per_key: int = 0
+    """The groups' limit per key. With order `key`, more than 1 turns runs on."""
     delay_ms: int = 0
     names: Literal["none", "new", "replace"] = "none"
     """Whether each message has a deduplication key, and whether a stored message has it too."""

@@ -96,10 +96,11 @@ def _receives() -> Iterator[Row]:
 
 def _keys() -> Iterator[Row]:
     plain = Load("receive", 20_000, order="total")
-    keyed = replace(plain, order="key")
+    keyed = replace(plain, order="key", per_key=10_000)
     variants = {
         "256-keys": (replace(keyed, keys=256, shards=16), 0.5),
-        "one-key": (replace(keyed, keys=1, count=5_000), 0.5),
+        "one-key": (replace(keyed, keys=1), 0.5),
+        "256-keys-in-total-order": (replace(plain, keys=256), 0.5),
         "key-for-each": (replace(keyed, keys=KEY_FOR_EACH), 0.8),
     }
     for interface in CONCURRENT:
@@ -110,6 +111,10 @@ def _keys() -> Iterator[Row]:
             yield Row("keys", interface, variant, load, targets=targets)
         worker = Load("worker", 5_000, 16, order="key", keys=256, shards=16)
         yield Row("keys", interface, "worker", worker)
+        yield Row("keys", interface, "worker-with-runs", replace(worker, per_key=keyed.per_key))
+        yield Row(
+            "keys", interface, "worker-in-total-order", replace(worker, order="total", shards=1)
+        )
 
 
 def _message_options() -> Iterator[Row]:

@@ -17,14 +17,14 @@ from drivers import done, given_load, ready
 _LINE_BYTES_MAX = 1024
 
 
-def _swarmmq(*words: object, given: bytes = b"") -> bytes:
+def run_swarmmq(*words: object, given: bytes = b"") -> bytes:
     command = [os.environ["BREADTH_BINARY"], *map(str, words)]
     return subprocess.run(command, input=given, stdout=subprocess.PIPE, check=True).stdout
 
 
 def send(load: Load) -> int:
     ready()
-    return len([_swarmmq("send", load.address, load.body().decode()) for _ in range(load.count)])
+    return len([run_swarmmq("send", load.address, load.body().decode()) for _ in range(load.count)])
 
 
 def enqueue(load: Load) -> int:
@@ -32,11 +32,11 @@ def enqueue(load: Load) -> int:
     if load.body_bytes > _LINE_BYTES_MAX:
         Path("body").write_bytes(load.body())
         ready()
-        _swarmmq("send", load.address, *["--file", "body"] * load.count, *options)
+        run_swarmmq("send", load.address, *["--file", "body"] * load.count, *options)
     else:
         lines = (load.body() + b"\n") * load.count
         ready()
-        _swarmmq("send", load.address, "-", *options, given=lines)
+        run_swarmmq("send", load.address, "-", *options, given=lines)
     return load.count
 
 
@@ -50,7 +50,7 @@ def receive(load: Load) -> int:
 
 def pipe(load: Load) -> int:
     ready()
-    return _swarmmq("recv", load.address, "-n", load.count).count(b"\n")
+    return run_swarmmq("recv", load.address, "-n", load.count).count(b"\n")
 
 
 def worker(load: Load) -> int:
@@ -60,7 +60,7 @@ def worker(load: Load) -> int:
     }.get(load.work, ["true"])
     ready()
     options = ["-n", load.count, "--parallel", load.slots, "--json"]
-    return _swarmmq("recv", load.address, *options, "--exec", *handler).count(b'"acknowledged"')
+    return run_swarmmq("recv", load.address, *options, "--exec", *handler).count(b'"acknowledged"')
 
 
 def apply(load: Load) -> int:
@@ -68,30 +68,32 @@ def apply(load: Load) -> int:
     tables = [f'[{name}]\norder = "none"\n[{name}.groups.default]\n' for name in names]
     Path("cluster.toml").write_text("".join(tables))
     ready()
-    _swarmmq("apply", "cluster.toml")
+    run_swarmmq("apply", "cluster.toml")
     return load.count
 
 
 def reapply(load: Load) -> int:
-    exported = _swarmmq("export")
+    exported = run_swarmmq("export")
     Path("cluster.toml").write_bytes(exported)
     addresses = len(tomllib.loads(exported.decode())["addresses"])
     ready()
-    _swarmmq("apply", "cluster.toml")
+    run_swarmmq("apply", "cluster.toml")
     return addresses
 
 
 def export(load: Load) -> int:
     ready()
-    return _swarmmq("export").count(b".groups.default]")
+    return run_swarmmq("export").count(b".groups.default]")
 
 
 def _back_up() -> None:
-    _swarmmq("backup", "create", "--to", "backups")
+    run_swarmmq("backup", "create", "--to", "backups")
 
 
 def _restore(load: Load) -> None:
-    _swarmmq("restore", "--from", "backups", "--address", load.address, "--as", load.next_address)
+    run_swarmmq(
+        "restore", "--from", "backups", "--address", load.address, "--as", load.next_address
+    )
 
 
 def backup(load: Load) -> int:

@@ -11,6 +11,7 @@ from load import Load
 
 from drivers import check, given_load, ready
 from drivers.asyncio_api import stored_next
+from drivers.command_line import run_swarmmq
 from drivers.messages import messages
 from swarmmq import NewMessage, Receipt, aio
 
@@ -42,6 +43,10 @@ async def _create(client: aio.Client, load: Load) -> None:
         )
         for group in load.group_names:
             await client.create_group(address, group)
+            if load.per_key:
+                await asyncio.to_thread(
+                    run_swarmmq, "group", "set", address, group, "--per-key", load.per_key
+                )
 
     if load.work != "apply":
         await _for_each(_addresses(load), create)

@@ -33,7 +33,8 @@ view! {
     pub struct Controls {
         /// No delivery begins before this time. [`Controls::UNTIL_RESUMED`]: not by itself.
         pub paused_until: WallTime,
-        /// Most messages of one key that consumers hold at a time, with order `none`. 0: no limit.
+        /// Most messages of one key that are leased at a time. With the orders `total` and `key`
+        /// one consumer has them all. 0: one with order `key`, and otherwise no limit.
         pub key_limit: u32,
         /// Limit of its deliveries. Each shard of the address has an equal part of it.
         pub rate_limit: Rate,
@@ -43,6 +44,17 @@ view! {
 impl Controls {
     /// End of a pause that only an operator ends.
     pub const UNTIL_RESUMED: WallTime = WallTime(u64::MAX);
+
+    /// The limit per key of a group of order `total` from before data format 4, which lets messages
+    /// overtake one of their key. Clients are not shown it.
+    pub const KEYS_IGNORED: u32 = u32::MAX;
+
+    /// The controls as clients and people see them.
+    #[must_use]
+    pub fn shown(self) -> Self {
+        let key_limit = if self.key_limit == Self::KEYS_IGNORED { 0 } else { self.key_limit };
+        Self { key_limit, ..self }
+    }
 
     /// Whether the group pauses at `now`.
     pub fn is_paused(&self, now: WallTime) -> bool {
@@ -55,8 +67,8 @@ impl Controls {
             Self::UNTIL_RESUMED => "paused".to_owned(),
             until => format!("paused until {}", rfc3339(until)),
         });
-        let Self { key_limit, rate_limit, .. } = self;
-        let per_key = (*key_limit > 0).then(|| format!("at most {key_limit} in work per key"));
+        let Self { key_limit, rate_limit, .. } = self.shown();
+        let per_key = (key_limit > 0).then(|| format!("at most {key_limit} in work per key"));
         let rate = rate_limit.is_limited().then(|| format!("at most {rate_limit}"));
         [pause, per_key, rate].into_iter().flatten().collect()
     }

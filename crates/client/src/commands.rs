@@ -20,6 +20,7 @@ use crate::{
     clock::Clock,
     handover::{Consecutive, Replies},
     outbox::TakenCounter,
+    returned_keys::OrderedKey,
 };
 
 /// Largest number of messages that lie decrypted and ready for the program.
@@ -188,8 +189,28 @@ pub(crate) struct Subscription {
 /// What the driver passes to a consumer.
 #[expect(clippy::large_enum_variant, reason = "nearly all are messages; a box would allocate")]
 pub(crate) enum Handed {
-    Message { message: Seen, failures: u32, start_within: std::time::Duration, handout: Handout },
-    Unopened { id: MessageId, delivery: Handout, error: OpenError },
+    Message {
+        message: Seen,
+        failures: u32,
+        start_within: std::time::Duration,
+        handout: Handout,
+        key: Option<OrderedKey>,
+    },
+    Unopened {
+        id: MessageId,
+        delivery: Handout,
+        error: OpenError,
+        key: Option<OrderedKey>,
+    },
+}
+
+impl Handed {
+    /// The handout of a message that has an ordered key, with that key.
+    pub(crate) fn ordered(&self) -> Option<(Handout, OrderedKey)> {
+        let (Self::Message { handout, key, .. } | Self::Unopened { delivery: handout, key, .. }) =
+            self;
+        Some((*handout, (*key)?))
+    }
 }
 
 /// Receives the results of settlements.

@@ -189,14 +189,16 @@ impl Consumer {
     /// Returns the next message if one is already fetched. Otherwise it returns `None` and makes
     /// the client fetch one.
     pub fn try_next(&mut self) -> Option<Result<Received, Error>> {
-        while self.arrived.0.len() == 0 {
+        loop {
+            if let Some(next) = self.next_arrived() {
+                return Some(next);
+            }
             let Ok(more) = self.inbox.try_recv() else {
                 self.wait();
                 return None;
             };
             self.arrived.0 = more.into_iter();
         }
-        self.arrived.0.next().map(|handed| self.take(handed))
     }
 
     /// For a framework with a worker of its own: from now on, fetches one message for each of
@@ -222,7 +224,20 @@ impl Consumer {
         }
     }
 
-    fn take(&mut self, handed: Handed) -> Result<Received, Error> {
+    /// The next of the messages that have left the inbox, apart from those that have to go back.
+    #[inline]
+    fn next_arrived(&mut self) -> Option<Result<Received, Error>> {
+        loop {
+            let handed = self.arrived.0.next()?;
+            self.count_taken();
+            let goes_back = |(handout, key)| self.settlements.return_if_follower(handout, key);
+            if !handed.ordered().is_some_and(goes_back) {
+                return Some(self.take(handed));
+            }
+        }
+    }
+
+    fn count_taken(&mut self) {
         self.waits = false;
         self.taken += 1;
         if self.taken_counter.take() || self.taken == TAKEN_MESSAGES {
@@ -230,14 +245,18 @@ impl Consumer {
             // If the driver has ended, no more messages come.
             let _gone = self.commands.send(Command::Taken).is_err();
         }
+    }
+
+    fn take(&mut self, handed: Handed) -> Result<Received, Error> {
         match handed {
-            Handed::Message { message, failures, start_within, handout } => {
+            Handed::Message { message, failures, start_within, handout, key } => {
                 let mut settler =
                     Settler::new(self.settlements.clone(), handout, self.retries_dropped);
                 settler.start_within = start_within;
+                settler.key = key;
                 Ok(Received::new(message, failures, settler, &self.group))
             }
-            Handed::Unopened { id, delivery, error } => {
+            Handed::Unopened { id, delivery, error, key } => {
                 // The settlement happens only when the program gets the error. Otherwise a wrong
                 // key could dead-letter a whole backlog before an operator notices.
                 let reason = why_unopened(&error);
@@ -248,7 +267,7 @@ impl Consumer {
                     Unopened::DeadLetter | Unopened::Retry => SettleAction::Nack { delay: None },
                 };
                 // The result is ignored: if the settlement fails, the message comes again.
-                drop(self.settlements.add(Settlement { handout: delivery, action, reason }));
+                drop(self.settlements.add(Settlement { handout: delivery, action, reason }, key));
                 Err(Error::Open { id: id.to_string(), error })
             }
         }
@@ -281,7 +300,11 @@ impl Stream for Consumer {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         // A task that always finds a message still has to let others run.
         let budget = std::task::ready!(tokio::task::coop::poll_proceed(context));
-        while self.arrived.0.len() == 0 {
+        loop {
+            if let Some(next) = self.next_arrived() {
+                budget.made_progress();
+                return Poll::Ready(Some(next));
+            }
             match self.inbox.poll_recv(context) {
                 Poll::Ready(Some(more)) => self.arrived.0 = more.into_iter(),
                 Poll::Ready(None) => return Poll::Ready(self.end.try_recv().ok().map(Err)),
@@ -291,8 +314,6 @@ impl Stream for Consumer {
                 }
             }
         }
-        budget.made_progress();
-        Poll::Ready(self.arrived.0.next().map(|handed| self.take(handed)))
     }
 }
 

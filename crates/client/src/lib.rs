@@ -104,6 +104,7 @@ mod records;
 mod refusals;
 mod replies;
 mod requesters;
+mod returned_keys;
 #[cfg(feature = "schedule")]
 mod schedule;
 #[doc(hidden)]

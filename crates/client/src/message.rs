@@ -37,8 +37,8 @@ use crate::hidden::{Hidden, HiddenHeaders};
 pub struct Message {
     /// Destination, for example `shop.orders`.
     pub address: String,
-    /// Messages with the same key keep their order if the address has order `key`. At most 256
-    /// bytes.
+    /// Messages with the same key keep their order, unless the address has order `none`. At most
+    /// 256 bytes.
     pub key: Option<Bytes>,
     /// User headers, encrypted together with the body. At most 32, in total at most 8 KiB.
     pub headers: Vec<(String, Bytes)>,

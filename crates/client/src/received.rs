@@ -38,6 +38,7 @@ use crate::{
     hidden::{Hidden, HiddenHeaders},
     link::Link,
     message::header,
+    returned_keys::{OrderedKey, ReturnedKeys},
     spans,
 };
 
@@ -119,6 +120,8 @@ pub(crate) struct Settler {
     handout: Handout,
     /// Not zero: its group has a rate, and this is the pause between two requests for its start.
     pub(crate) start_within: Duration,
+    /// `None`: it has no key, or its group keeps no order of keys.
+    pub(crate) key: Option<OrderedKey>,
     /// The program has taken the message and has not settled it.
     retries_when_dropped: AtomicBool,
     /// The program has settled it, so nothing that it hands in would be stored.
@@ -148,6 +151,7 @@ impl Settler {
             settlements,
             handout,
             start_within,
+            key: None,
             retries_when_dropped,
             is_settled: false.into(),
             work: Mutex::new(None),
@@ -164,10 +168,12 @@ impl Settler {
 
     /// Settles the message together with `outputs`, in a task of its own.
     fn complete(&self, job: Held, outputs: Outputs) -> PendingAck {
-        let (settlements, handout) = (Arc::clone(&self.settlements), self.handout);
+        let Self { handout, key, .. } = *self;
+        let settlements = Arc::clone(&self.settlements);
         let mut closing = settlements.completer.is_closing.subscribe();
         let task = self.settlements.completer.runtime.spawn(async move {
-            let settle = |action, reason| settlements.add(Settlement { handout, action, reason });
+            let settle =
+                |action, reason| settlements.add(Settlement { handout, action, reason }, key);
             // Session and gateway forget the message by the usual settlement.
             match settlements.completer.complete(&job, &outputs, &mut closing).await {
                 Completed::Stored => {
@@ -188,11 +194,8 @@ impl Settler {
     }
 
     fn settle(&self, action: SettleAction, reason: &str) -> PendingAck {
-        self.settlements.add(Settlement {
-            handout: self.handout,
-            action,
-            reason: reason.to_owned(),
-        })
+        self.settlements
+            .add(Settlement { handout: self.handout, action, reason: reason.to_owned() }, self.key)
     }
 }
 
@@ -357,11 +360,18 @@ pub(crate) struct Settlements {
     group: GroupName,
     /// The latest batch. The driver may have taken it.
     open: Mutex<Option<Appender<Settlement, ()>>>,
+    returned: Mutex<ReturnedKeys>,
 }
 
 impl Settlements {
     pub(crate) fn new(link: Link, consumer: u64, group: GroupName) -> Arc<Self> {
-        Arc::new(Self { completer: Completer::new(link), consumer, group, open: Mutex::new(None) })
+        Arc::new(Self {
+            completer: Completer::new(link),
+            consumer,
+            group,
+            open: Mutex::new(None),
+            returned: Mutex::default(),
+        })
     }
 
     fn send(&self, command: Command) {
@@ -370,9 +380,12 @@ impl Settlements {
     }
 
     /// Adds the settlement of one message to the open batch, or begins the next one.
-    pub(crate) fn add(&self, mut settlement: Settlement) -> PendingAck {
+    pub(crate) fn add(&self, mut settlement: Settlement, key: Option<OrderedKey>) -> PendingAck {
         let span = tracing::Span::none();
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if settlement.action.gives_back() {
+            locked(&self.returned).add(settlement.handout, key);
+        }
         if let Some(appender) = &*open {
             match appender.append(settlement, join_acks) {
                 Ok(outcome) => return PendingAck { outcome: Pending::Settlement(outcome), span },
@@ -387,6 +400,19 @@ impl Settlements {
             replies.refuse(Error::Closed);
         }
         PendingAck { outcome: Pending::Settlement(outcome), span }
+    }
+
+    /// Gives the next message of the outbox back if it would overtake one of its key. Returns
+    /// whether it has.
+    pub(crate) fn return_if_follower(&self, handout: Handout, key: OrderedKey) -> bool {
+        let is_follower = locked(&self.returned).precede(handout, key);
+        if is_follower {
+            let release =
+                Settlement { handout, action: SettleAction::Release, reason: String::new() };
+            // The result is ignored: usually the session has given it back already.
+            drop(self.add(release, None));
+        }
+        is_follower
     }
 }
 

@@ -44,18 +44,9 @@ fn check(sides: Sides<'_>, address: &Address, name: &str, group: &GroupDefinitio
     if !address.is_wildcard() && group.future_only {
         return Err(Error::invalid("only a wildcard has future-only"));
     }
-    if has_per_key && order_of(sides, address) != Some("none") {
-        return Err(Error::invalid("per-key needs an address of order none"));
-    }
     let Some(at) = temporary_at(sides.present, address, name, group) else { return Ok(()) };
     let hint = "use another name, or stop its consumers and wait until `swarmmq group ls` no longer lists it";
     Err(Error::conflict(format!("{at} has a temporary group of this name"), hint))
-}
-
-fn order_of<'a>(sides: Sides<'a>, address: &Address) -> Option<&'a str> {
-    let base = address.base();
-    let order = |side: &'a Definitions| side.addresses.get(base.as_str())?.order.as_deref();
-    order(sides.present).or_else(|| order(sides.wanted))
 }
 
 /// An address that is to get the group, and has a temporary one of the same name.

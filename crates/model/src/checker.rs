@@ -11,6 +11,7 @@ use std::{
 };
 
 use crate::{
+    followers,
     history::{
         Call, Delivery, DeliveryId, History, MessageId, Naming, Operation, Order, Outcome,
         Position, Settings, Settlement, Start, Timing,
@@ -56,6 +57,10 @@ pub fn check(history: &History) -> Vec<Violation> {
         address.check_references(&mut violations);
         let unfair = shares::check(&address.operations, settings.order);
         violations.extend(unfair.into_iter().map(|(rule, what)| violation(rule, what)));
+        if settings.order != Order::None && !address.is_reordered {
+            let overtaken = followers::check(&address.operations);
+            violations.extend(overtaken.map(|what| violation("order", what)));
+        }
         let groups = address.operations.iter().filter_map(|one| group_of(&one.call));
         for group in groups.collect::<BTreeSet<_>>() {
             address.check_group(group, &mut violations);
@@ -363,7 +368,7 @@ impl<'a> Address<'a> {
         let paused_keys: BTreeSet<&str> = paused.filter_map(|(message, _)| message.key).collect();
         for (message, result) in self.messages.iter().zip(&mut results) {
             let is_key_paused = message.key.is_some_and(|key| paused_keys.contains(key));
-            if is_key_paused && self.settings.order == Order::Key {
+            if is_key_paused && self.settings.order != Order::None {
                 *result = explain(message, true);
             }
         }
@@ -540,8 +545,9 @@ impl<'a> Address<'a> {
         mut pending: Pending,
     ) -> Option<Pending> {
         pending.sequence = delivery.is_only_consumer.then_some(delivery.consumer);
+        let batch = if self.settings.has_runs { Some(delivery.consumer) } else { delivery.batch };
         if message.bodies.contains(&delivery.message) {
-            let Delivery { id, is_begun, suspects, batch, .. } = *delivery;
+            let Delivery { id, is_begun, suspects, .. } = *delivery;
             // A lease that was settled has not expired. Saying so keeps the search small.
             let holds_until =
                 if self.settled.contains(&id) { Duration::MAX } else { delivery.holds_until };
@@ -550,9 +556,11 @@ impl<'a> Address<'a> {
             return Some(Pending { step: Some(step), ..pending });
         }
         let other = &self.messages[*self.indexes.get(&delivery.message)?];
+        let has_same_key = message.key.is_some() && message.key == other.key;
         let is_related = match self.settings.order {
-            Order::Total => delivery.is_only_consumer,
-            Order::Key => message.key.is_some() && message.key == other.key,
+            // Messages of other keys pass one that waits for its key.
+            Order::Total => has_same_key || delivery.is_only_consumer && message.key.is_none(),
+            Order::Key => has_same_key,
             Order::None => false,
         };
         // A message cannot be leased before it is published.
@@ -579,11 +587,9 @@ impl<'a> Address<'a> {
         // A later place is that of the same deduplication key, after the address was removed.
         let first = other.position.filter(|first| delivery.position.is_none_or(|at| *first <= at));
         let position = if may_be_back { first } else { delivery.position };
-        let step = if is_later {
-            Step::LaterLeased(delivery.batch)
-        } else {
-            Step::OtherLeased(position, delivery.batch)
-        };
+        let batch = batch.filter(|_| has_same_key);
+        let step =
+            if is_later { Step::LaterLeased(batch) } else { Step::OtherLeased(position, batch) };
         is_related.then_some(Pending { step: Some(step), ..pending })
     }
 

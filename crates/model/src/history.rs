@@ -35,6 +35,8 @@ pub struct Settings {
     pub max_age: Option<(Duration, Duration)>,
     /// Whether expired messages become dead letters. Otherwise they are dropped.
     pub dead_letters_expired: bool,
+    /// Whether a consumer can hold several messages of a key, where keys are ordered.
+    pub has_runs: bool,
 }
 
 impl Settings {
@@ -48,6 +50,7 @@ impl Settings {
             frees_names,
             max_age: None,
             dead_letters_expired,
+            has_runs: order == Order::Total,
         }
     }
 }
@@ -55,7 +58,8 @@ impl Settings {
 /// Order that an address promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Ready messages are leased lowest offset first.
+    /// Ready messages are leased lowest offset first. Those of one key go to one consumer at a
+    /// time, and wait for each other.
     Total,
     /// The messages of one key are leased one at a time, lowest offset first.
     Key,

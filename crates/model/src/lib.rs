@@ -10,6 +10,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod checker;
+mod followers;
 pub mod history;
 pub mod jobs;
 pub mod queue;

@@ -47,7 +47,7 @@ pub struct Lease {
     pub is_begun: bool,
     /// Whether another message can be the reason if its consumer is lost.
     pub suspects: Suspects,
-    /// Names its pull, if that asked for batches of a key.
+    /// Names its pull, if that asked for batches of a key; or its consumer, if that gets runs.
     pub batch: Option<u64>,
 }
 
@@ -139,7 +139,7 @@ pub enum Step {
     /// A settlement is refused, because this lease has ended.
     LeaseLost(DeliveryId),
     /// Another message is leased, from this place: one of the same key, or any with total order.
-    /// The number is its [`Lease::batch`].
+    /// The number is its [`Lease::batch`], if it has the same key.
     OtherLeased(Option<Position>, Option<u64>),
     /// The same, but the other message joined later, by its publish or by a redrive. That holds
     /// also for places in different shards, after the address has moved.
@@ -457,7 +457,9 @@ impl State {
 
     /// Whether another message may be leased while this one is in its present state (P3).
     fn lets_pass(self, is_earlier: bool, batch: Option<u64>, settings: Settings) -> bool {
-        match (settings.order, self.stage) {
+        // With total order, the messages of one key follow the rules of order `key`.
+        let order = if batch.is_some() { Order::Key } else { settings.order };
+        match (order, self.stage) {
             _ if !self.has_group => false,
             // A batch has consecutive messages. One that returns from it waits for no later one.
             (Order::Key, Stage::Leased(Lease { batch: own, .. })) => {

@@ -205,6 +205,7 @@ impl<'a> Succession<'a> {
             let mut blocked: BTreeSet<&str> = held.filter(|_| is_limited).collect();
             let is_free = |later: &usize| match leases[*later].key {
                 Some(key) if order == Order::Key => blocked.insert(key),
+                Some(_) if order == Order::Total => false,
                 key => key.is_none_or(|key| !blocked.contains(key)),
             };
             (at..leases.len()).filter(is_free).filter(|later| ready_by[*later] <= now).collect()

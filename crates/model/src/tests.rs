@@ -53,6 +53,13 @@ impl Story {
         self.then(Call::Publish { message, key, dedup_key, position, timing, priority })
     }
 
+    fn without_key(self) -> Self {
+        self.last(|last| match &mut last.call {
+            Call::Publish { key, .. } => *key = None,
+            other => panic!("{other:?} is no publish"),
+        })
+    }
+
     fn publish(self, message: u64) -> Self {
         self.publish_with(message, "k", None)
     }
@@ -318,9 +325,46 @@ fn a_key_waits_for_its_own_messages_and_for_no_others() {
 #[test]
 fn with_total_order_a_single_consumer_receives_the_lowest_offset_first() {
     let early = |last: &mut Operation| last.invoked = Duration::from_secs(6);
-    let both = || Story::new(Order::Total).publish(1).publish(2);
+    let both = || Story::new(Order::Total).publish(1).without_key().publish(2).without_key();
     assert_eq!(both().deliver(1, 1, 1).deliver(2, 2, 1).last(early).rules(), ACCEPTED);
     assert_eq!(both().deliver(1, 2, 1).deliver(2, 1, 1).last(early).rules(), ["order"]);
+}
+
+/// Behaviour B16.
+#[test]
+fn with_total_order_only_messages_of_other_keys_overtake_one_that_pauses() {
+    let failed = |key| {
+        let both = Story::new(Order::Total).publish(1).publish_with(2, key, None);
+        both.deliver(1, 1, 1).settle(1, Settlement::Nack(HOUR))
+    };
+    assert_eq!(failed("other").deliver(2, 2, 1).rules(), ACCEPTED);
+    assert_eq!(failed("k").deliver(2, 2, 1).rules(), ["order"]);
+    assert_eq!(failed("k").idle().rules(), ACCEPTED);
+}
+
+/// Behaviour B81.
+#[test]
+fn a_run_of_a_key_has_one_consumer() {
+    let both = || Story::new(Order::Total).publish(1).publish(2).deliver(1, 1, 1).deliver(2, 2, 1);
+    assert_eq!(both().rules(), ACCEPTED);
+    assert_eq!(both().lease(|second| second.consumer = 2).rules(), ["order"]);
+}
+
+/// Behaviour B82.
+#[test]
+fn a_failure_returns_the_rest_of_a_run() {
+    let story = |is_leased_early| {
+        let first = Story::new(Order::Total).publish(1).publish(2).deliver(1, 1, 1);
+        let leased_at = first.0.operations.last().unwrap().invoked;
+        let failed = first.settle(1, Settlement::Nack(NOW));
+        let second = |story: Story| story.deliver(2, 2, 1).last(|it| it.invoked = leased_at);
+        match is_leased_early {
+            true => second(failed).settle(2, Settlement::Ack).deliver(3, 1, 2),
+            false => second(failed.deliver(3, 1, 2)).settle(2, Settlement::Ack),
+        }
+    };
+    assert_eq!(story(true).rules(), ["order"]);
+    assert_eq!(story(false).rules(), ACCEPTED);
 }
 
 /// Behaviour B51.

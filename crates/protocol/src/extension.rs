@@ -34,6 +34,8 @@ impl Features {
     pub const NODE_SIGNATURES: Self = Self(4);
     /// The node takes a [`Withdraw`](crate::frame::Withdraw).
     pub const WITHDRAWAL: Self = Self(8);
+    /// The client reads [`DeliverItem::orders_keys`](crate::frame::DeliverItem::orders_keys).
+    pub const KEY_RUNS: Self = Self(16);
 
     /// Whether these include all of `wanted`.
     pub fn has(self, wanted: Self) -> bool {

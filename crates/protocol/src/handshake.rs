@@ -248,7 +248,8 @@ impl ClientHandshake {
         endpoint: Option<Endpoint>,
         out: &mut BytesMut,
     ) -> Self {
-        let mut features = Features(Features::THIS_BUILD.0 | Features::KEY_SCHEME_2.0);
+        let mut features =
+            Features(Features::THIS_BUILD.0 | Features::KEY_SCHEME_2.0 | Features::KEY_RUNS.0);
         if credential.node.is_some() {
             features.0 |= Features::NODE_SIGNATURES.0;
         }

@@ -55,7 +55,7 @@ def some(*values):
 
 def handshake():
     private, admission, client_nonce, server_nonce, binding = (bytes(range(start, start + 32)) for start in (0, 0x20, 0x40, 0x80, 0xC0))
-    client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 2, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
+    client_hello = b"SWMQ" + pack(">HHQIB", 2, 2, 2 | 16, SEALED_BYTES_MAX, 1) + name("app") + client_nonce
     server_hello = pack(">HQI", 2, 8, SEALED_BYTES_MAX) + CLUSTER + pack(">H", 3) + server_nonce
     h = hashlib.sha256(client_hello + server_hello + binding).digest()
     signing = Ed25519PrivateKey.from_private_bytes(hmac.digest(private, b"swarmmq/sign/v1", "sha256"))
@@ -206,7 +206,7 @@ def options():
         ("Published outcome: Failed, code: 90, duplicate: true", 0x15, pack(">HHBHBQ", 1, 1, 1, 90, 1, 2**64 - 1)),
         ("Subscribe start: Some(Oldest), resumes: true", 0x20, subscribe(1, 1)),
         ("Subscribe start: Some(End), resumes: false", 0x20, subscribe(2, 0)),
-        ("Deliver failures: 1, is_suspect: true, lease: 30s, start_within: 20ms", 0x24, pack(">IHIQQIIII", 1, 1, 3, 9, 2, 2, 1 << 31 | 1, 30_000, 20) + name("") + batch(row())),
+        ("Deliver failures: 1, is_suspect: true, orders_keys: true, lease: 30s, start_within: 20ms", 0x24, pack(">IHIQQIIII", 1, 1, 3, 9, 2, 2, 1 << 31 | 1 << 30 | 1, 30_000, 20) + name("") + batch(row())),
         ("Settle action: Start", 0x25, pack(">IIHIQHQIBI", 1, 30_000, 1, 1, 3, 1, 9, 2, 6, 0) + text("")),
         ("Peek bytes_max: 4096, is_delayed: true", 0x28, address + shard + pack(">BQQHI", 0, 0, 0, 10, 1 << 31 | 4096)),
         *((f"Peek is_after: {text}", 0x28, address + shard + pack(">BQIIBQHI", 4, 41, address_hash, 3, after, 0, 10, 4096)) for after, text in flags),

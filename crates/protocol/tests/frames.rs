@@ -179,6 +179,7 @@ fn examples() -> Vec<(u64, Frame)> {
                 attempt: Attempt(1),
                 failures: 0,
                 is_suspect: false,
+                orders_keys: false,
                 lease: deadline,
                 start_within: Duration::ZERO,
                 reason: "group billing: poison".into(),
@@ -288,6 +289,7 @@ fn examples() -> Vec<(u64, Frame)> {
         .into_iter()
         .chain(pull_examples())
         .chain([Frame::Withdraw(swarmmq_protocol::frame::Withdraw { subscription: 1 })])
+        .chain([Frame::RunLimit(swarmmq_protocol::frame::RunLimit { subscription: 1, per_key: 2 })])
         .zip(1..)
         .map(|(frame, request)| (request, frame))
         .collect()

@@ -54,7 +54,7 @@ class ProducerOptions(TypedDict, total=False):
 
 class SendOptions(TypedDict, total=False):
     key: Data | None
-    """With order `key`, messages with the same key keep their order. At most 256 bytes."""
+    """Messages with the same key keep their order, except with order `none`. At most 256 bytes."""
     headers: Mapping[str, Data] | None
     """Encrypted with the body. At most 32, and 8 KiB."""
     dedup_key: Data | None

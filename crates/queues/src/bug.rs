@@ -193,6 +193,8 @@ pub enum Bug {
     RunSuccessorAtOnce,
     /// Give a message the attempts of its address, although it has its own.
     IgnoreOwnAttempts,
+    /// With order `total`, let later messages of a key overtake one that has failed.
+    OvertakeFailedKey,
 }
 
 /// All planted bugs, in the order of [`Bug`].
@@ -291,6 +293,7 @@ pub const ALL: &[Bug] = &[
     Bug::StoreTickTwice,
     Bug::RunSuccessorAtOnce,
     Bug::IgnoreOwnAttempts,
+    Bug::OvertakeFailedKey,
 ];
 
 /// The planted bugs of one run.

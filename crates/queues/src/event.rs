@@ -15,7 +15,7 @@ use swarmmq_protocol::{
 
 use crate::{
     clock::Doubt,
-    group::bounds::Bounds,
+    group::{bounds::Bounds, runs::Runs},
     job_event::JobEvent,
     lease::{Holder, ReceiptUse, Returned, Take},
     moves::{AddressMove, MoveStep},
@@ -137,6 +137,23 @@ variants! {
             /// What the group may take.
             bounds: Bounds,
         } = 12,
+        /// Like [`Event::Checkout`], for a group that leases runs of keys.
+        RunsCheckout {
+            /// Address of the queue.
+            address: Address,
+            /// Name of the group.
+            group: GroupName,
+            /// Consumer that gets the messages.
+            holder: Holder,
+            /// Most messages to lease. There may be fewer, or none.
+            max: u32,
+            /// Most sealed bytes, unless it is only one message.
+            bytes_max: u32,
+            /// Which of them may follow others of their keys.
+            runs: Runs,
+            /// What the group may take.
+            bounds: Bounds,
+        } = 51,
         /// Like [`Event::Checkout`], but the leases have a deadline and no subscription.
         Pulled {
             /// Address of the queue.
@@ -321,6 +338,7 @@ impl Event {
             Self::GroupCreated { start: Start::Position(_), .. }
             | Self::GroupRepositioned { start: Start::Position(_), .. }
             | Self::Activated(_)
+            | Self::RunsCheckout { .. }
             | Self::Job(_) => format::FOURTH,
             Self::Opened(_)
             | Self::Closed(_)
@@ -366,6 +384,7 @@ impl Event {
             | Self::GroupCreated { address, .. }
             | Self::GroupRemoved { address, .. }
             | Self::GroupRepositioned { address, .. }
+            | Self::GroupControlled { address, .. }
             | Self::ReceiptUsed { address, .. }
             | Self::Settled { address, .. }
             | Self::Returned { address, .. }

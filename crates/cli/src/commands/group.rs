@@ -109,7 +109,8 @@ pub(crate) enum GroupCommand {
         /// 1/5s; 0: no limit. Each of N shards has 1/N of it, and its own spacing
         #[arg(long, value_name = "N[/PERIOD]", group = "limit")]
         rate: Option<swarmmq_admin::rate::Rate>,
-        /// Most messages of one key in work at a time, for an address of order none; 0: no limit
+        /// Most messages of one key that are leased at a time; with the orders total and key, to
+        /// one consumer and in order. 0: one with order key, and otherwise no limit
         #[arg(long, value_name = "N", group = "limit")]
         per_key: Option<u32>,
         /// Remove the group after this time without a consumer; 0: never. With a wildcard: in

@@ -16,6 +16,7 @@ use std::{
 use bytes::BytesMut;
 use swarmmq_admin::group::Lifetime;
 use swarmmq_protocol::{
+    envelope::Row,
     error::Code,
     extension::Features,
     frame::{
@@ -47,6 +48,7 @@ use crate::{
     error::during,
     handover::Tickets,
     outbox::OutboxTracker,
+    returned_keys::OrderedKey,
 };
 
 /// Longest wait of a message for keys that are on their way. A node that lags must not hold up the
@@ -80,6 +82,10 @@ struct State {
     stuck: Option<((u32, Delivery), Instant)>,
     outbox: mpsc::UnboundedSender<Vec<Handed>>,
     outboxed: OutboxTracker,
+    /// See [`OrderedKey::returns_seen`].
+    returns_seen: u64,
+    /// The same, when the messages of `stuck` left their session.
+    returns_before_stuck: u64,
     end: oneshot::Sender<Error>,
     joined: Option<(Instant, oneshot::Sender<Result<Clock, Error>>)>,
     /// Settlements without a result, with their deadlines. All have the same timeout, so the first
@@ -220,6 +226,8 @@ impl Consumers {
             stuck: None,
             outbox: subscription.outbox,
             outboxed: OutboxTracker::new(subscription.taken_counter),
+            returns_seen: 0,
+            returns_before_stuck: 0,
             end: subscription.end,
             joined: Some((self.clock.of(until), subscription.joined)),
             waiting: Tickets::default(),
@@ -277,6 +285,7 @@ impl Consumers {
         for Settlement { handout: (subscription, handout), action, reason } in settlements {
             let tickets = ticket..ticket + u64::from(handout.count);
             ticket = tickets.end;
+            state.returns_seen += u64::from(action.gives_back());
             match state.sessions.get_mut(subscription) {
                 Some(session) => session.settle(handout, action, reason, tickets.start),
                 None => state.waiting.redeem(tickets, |it, _, _| it.respond(Err(Error::LeaseLost))),
@@ -690,7 +699,16 @@ impl Opening {
 
 /// Decrypts deliveries and hands them to the program, as far as the outbox has free space.
 fn hand_out(now: Instant, state: &mut State, keys: &mut Opening) {
-    let State { outbox, outboxed, sessions, options, stuck, .. } = state;
+    let State {
+        outbox,
+        outboxed,
+        sessions,
+        options,
+        stuck,
+        returns_seen,
+        returns_before_stuck,
+        ..
+    } = state;
     let (mut handed, mut opened) = (Vec::new(), Vec::new());
     outboxed.poll(now, sessions);
     // A full outbox is filled again when the program has taken messages. A closed one belongs to a
@@ -698,6 +716,9 @@ fn hand_out(now: Instant, state: &mut State, keys: &mut Opening) {
     while let free @ 1.. = OUTBOX_MESSAGES.saturating_sub(outboxed.untaken())
         && !outbox.is_closed()
     {
+        if stuck.is_none() {
+            *returns_before_stuck = *returns_seen;
+        }
         let next = || Some((sessions.next_delivery(now, outboxed.untaken(), free)?, now));
         let Some(((subscription, mut delivery), since)) = stuck.take().or_else(next) else { break };
         let Some(session) = sessions.get_mut(subscription) else { continue };
@@ -712,6 +733,7 @@ fn hand_out(now: Instant, state: &mut State, keys: &mut Opening) {
         let rest = delivery.split_off(opened.len().max(1) as u32);
         *stuck = rest.map(|rest| ((subscription, rest), since));
         let handout = (subscription, delivery.handout());
+        let returns_seen = delivery.orders_keys.then_some(*returns_before_stuck);
         match failure {
             // Deferring is not a failed attempt, so it never makes a dead letter.
             Some(OpenResult::Defer(delay)) => {
@@ -723,11 +745,17 @@ fn hand_out(now: Instant, state: &mut State, keys: &mut Opening) {
                 handed.push(Handed::Unopened {
                     id: delivery.sealed.id(),
                     delivery: handout,
+                    key: delivery
+                        .sealed
+                        .rows()
+                        .next()
+                        .and_then(|row| ordered_key(row, returns_seen)),
                     error,
                 });
             }
             _ => {
-                handed.extend(seen((subscription, session.address()), &delivery, opened.drain(..)))
+                let of = (subscription, session.address());
+                handed.extend(seen(of, &delivery, returns_seen, opened.drain(..)))
             }
         }
         outboxed.hand(now, handout);
@@ -738,10 +766,16 @@ fn hand_out(now: Instant, state: &mut State, keys: &mut Opening) {
     }
 }
 
+/// * `returns_seen`: `None` if its group keeps no order of keys.
+fn ordered_key(row: Row<'_>, returns_seen: Option<u64>) -> Option<OrderedKey> {
+    Some(OrderedKey { returns_seen: returns_seen?, hash: row.key_hash()? })
+}
+
 /// The messages of `delivery`, given their contents.
 fn seen(
     (subscription, address): (u32, &Address),
     delivery: &Delivery,
+    returns_seen: Option<u64>,
     opened: impl Iterator<Item = Opened>,
 ) -> impl Iterator<Item = Handed> {
     let (mut rows, &Delivery { failures, start_within, .. }) = (delivery.sealed.rows(), delivery);
@@ -749,7 +783,8 @@ fn seen(
         let (handout, row) = (delivery.handout().part(at, 1), rows.next().expect("it was opened"));
         let sealed = (delivery.sealed.id().plus(at.into()), row);
         let message = Seen::of((address, handout.id), sealed, opened, delivery.reason.clone());
-        Handed::Message { message, failures, start_within, handout: (subscription, handout) }
+        let key = ordered_key(row, returns_seen);
+        Handed::Message { message, failures, start_within, handout: (subscription, handout), key }
     })
 }
 

@@ -201,7 +201,11 @@ impl Peer {
                     self.send(0, &keys(1)).await
                 }
                 Frame::WatchKeys(watch) => self.confirmed = watch.version,
-                Frame::Credit(_) | Frame::Withdraw(_) | Frame::Begun(_) | Frame::Latencies(_) => {}
+                Frame::Credit(_)
+                | Frame::Withdraw(_)
+                | Frame::RunLimit(_)
+                | Frame::Begun(_)
+                | Frame::Latencies(_) => {}
                 frame => return Some((header.request, frame)),
             }
         }
@@ -338,6 +342,7 @@ impl Peer {
                 attempt: Attempt(1),
                 failures: 0,
                 is_suspect: false,
+                orders_keys: false,
                 lease: Duration::from_secs(30),
                 start_within,
                 reason: String::new(),

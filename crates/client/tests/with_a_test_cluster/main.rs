@@ -7,6 +7,7 @@ mod fairness;
 mod follow_ups;
 mod groups;
 mod handles;
+mod keys;
 mod records;
 mod removal;
 mod replies;

@@ -95,6 +95,8 @@ pub(crate) struct Connection {
     /// Largest sealed message that the client can receive, in bytes.
     message_bytes_max: u32,
     pub(super) knows_key_scheme_2: bool,
+    /// The client has announced [`Features::KEY_RUNS`].
+    pub(super) knows_key_runs: bool,
     /// Principal named by the certificate that the client has shown. It has also proven to have the
     /// key.
     certificate: Option<String>,
@@ -256,6 +258,7 @@ impl Clients {
                 takes_slot: false,
                 message_bytes_max: 0,
                 knows_key_scheme_2: false,
+                knows_key_runs: false,
                 certificate: None,
                 key: None,
                 only_administrates: false,
@@ -337,6 +340,7 @@ impl Clients {
                 state.message_bytes_max = handshake.message_bytes_max();
                 state.endpoint = handshake.endpoint();
                 state.knows_key_scheme_2 = handshake.features().has(Features::KEY_SCHEME_2);
+                state.knows_key_runs = handshake.features().has(Features::KEY_RUNS);
                 state.takes_slot = self.connection_slots.take(purpose);
                 state.only_administrates = purpose == handshake::Purpose::Administration;
                 let identity =
@@ -568,6 +572,7 @@ impl Clients {
             }
             Frame::Credit(credit) => self.credit(cx, connection, &credit),
             Frame::Withdraw(frame) => self.withdraw(cx, connection, frame),
+            Frame::RunLimit(frame) => self.limit_runs(cx, connection, frame),
             Frame::Begun(begun) => self.begun(cx, connection, &begun),
             Frame::Settle(settle) if self.drops_extensions(cx, connection, &settle) => {}
             Frame::Settle(settle) => self.settle(cx, open, &settle),
@@ -630,6 +635,7 @@ fn holds_nothing(kind: FrameKind) -> bool {
         Unsubscribe
             | Credit
             | Withdraw
+            | RunLimit
             | Begun
             | CancelPull
             | Ping
@@ -675,6 +681,7 @@ pub(crate) fn is_for_node(kind: FrameKind) -> bool {
             | FrameKind::Unsubscribe
             | FrameKind::Credit
             | FrameKind::Withdraw
+            | FrameKind::RunLimit
             | FrameKind::Begun
             | FrameKind::Settle
             | FrameKind::Pull

@@ -109,7 +109,10 @@ impl Clients {
                 self.joined(cx, subscriber, shard, from, response)
             }
             Purpose::Settle { settlement, positions } => {
-                self.settled(settlement, &positions, &response)
+                self.settled(cx, settlement, &positions, &response)
+            }
+            Purpose::ReturnParked { subscriber, shard, lease } => {
+                self.parked_returned(subscriber, shard, lease)
             }
             Purpose::Peek(of) => self.peeked(of, response),
             Purpose::Job { connection, request, .. } => {

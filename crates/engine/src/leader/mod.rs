@@ -192,6 +192,11 @@ impl Leader {
             ShardRequest::Withdraw { subscriber, messages } => {
                 self.withdraw(cx, requester, subscriber, messages);
             }
+            ShardRequest::LimitRuns { subscriber, per_key } => {
+                if let Some(id) = self.consumer(cx, requester, subscriber) {
+                    cx.shards.get_mut(shard).requests().limit_runs(id, per_key);
+                }
+            }
             ShardRequest::Settle { subscriber, items } => {
                 self.settle(cx, shard, requester, subscriber, &items);
             }

@@ -11,10 +11,13 @@ use swarmmq_protocol::{
 };
 
 use swarmmq_queues::outcome::Outcome;
-use swarmmq_replica::shard::{
-    Response,
-    delivery::{Settlement, SubscriberId},
-    set::ShardIndex,
+use swarmmq_replica::{
+    shard::{
+        Response,
+        delivery::{Settlement, SubscriberId},
+        set::ShardIndex,
+    },
+    wire::packet::Class,
 };
 
 use super::{Leader, Waiting};
@@ -29,6 +32,17 @@ pub(super) struct PendingSettle {
     requester: Requester,
     outcomes: SettleOutcomes,
     outstanding: usize,
+    /// It gives a message back.
+    has_return: bool,
+}
+
+impl PendingSettle {
+    /// The response to a return follows the deliveries that were sent before. Until it arrives, the
+    /// consumer gives those back too, if they would overtake the returned message.
+    fn respond(self, cx: &mut Context) {
+        let class = if self.has_return { Class::Delivery } else { Class::Settlement };
+        cx.respond(self.requester, class, Response::Settled(self.outcomes.runs()));
+    }
 }
 
 impl Leader {
@@ -62,7 +76,8 @@ impl Leader {
             self.remote_consumers.get_mut(&id).expect("it has an id").regain_turn(index);
         }
         let settlement = cx.numbers.next();
-        let mut pending = PendingSettle { requester, outcomes, outstanding: 0 };
+        let has_return = items.iter().any(|item| item.action.gives_back());
+        let mut pending = PendingSettle { requester, outcomes, outstanding: 0, has_return };
         let (mut acks, mut acked, mut positions) = (Vec::new(), Vec::new(), 0_u64..0);
         for item in items {
             let mut offsets = item.offsets();
@@ -101,7 +116,7 @@ impl Leader {
             pending.outstanding += 1;
         }
         if pending.outstanding == 0 {
-            self.reply(cx, requester, Response::Settled(pending.outcomes.runs()));
+            pending.respond(cx);
         } else {
             self.settles.insert(settlement, pending);
         }
@@ -212,8 +227,7 @@ impl Leader {
         }
         pending.outstanding -= 1;
         if pending.outstanding == 0 {
-            let done = self.settles.remove(&settlement).expect("found above");
-            self.reply(cx, done.requester, Response::Settled(done.outcomes.runs()));
+            self.settles.remove(&settlement).expect("found above").respond(cx);
         }
     }
 }

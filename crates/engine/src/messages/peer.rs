@@ -510,6 +510,7 @@ mod tests {
             attempt: Attempt(2),
             failures: 1,
             is_suspect: true,
+            orders_keys: false,
             shard,
             term: Term(4),
             lease: std::time::Duration::from_millis(3),

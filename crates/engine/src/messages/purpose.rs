@@ -5,7 +5,7 @@ use std::ops::Range;
 use swarmmq_protocol::{
     error::Outcome,
     frame::SettledRun,
-    id::{Address, MessageId, NodeId, ShardId, Term},
+    id::{Address, Attempt, MessageId, NodeId, Offset, ShardId, Term},
     range_map::{RangeMap, count_of},
     time::Instant,
 };
@@ -42,6 +42,12 @@ pub(crate) enum Purpose {
         settlement: u64,
         /// Positions of its messages in that frame.
         positions: Vec<Range<u64>>,
+    },
+    /// A message goes back that has waited here for the credit of a consumer.
+    ReturnParked {
+        subscriber: SubscriberId,
+        shard: ShardIndex,
+        lease: (Offset, Attempt),
     },
     Peek(PeekRequest),
     /// One step of the pull with this number.

@@ -96,6 +96,9 @@ variants! {
         /// Takes back credit for so many messages, also if they are on their way. No response. From
         /// data format 4 on.
         Withdraw { subscriber: u64, messages: u32 } = 161,
+        /// Most messages of one key that a consumer wants to hold. No response. From data format 4
+        /// on.
+        LimitRuns { subscriber: u64, per_key: u32 } = 162,
         /// Settle these messages.
         Settle { subscriber: u64, items: Vec<SettleItem> } = 7,
         /// One step of a pull.
@@ -320,5 +323,6 @@ pub(crate) fn examples() -> Vec<ShardRequest> {
             is_shared: false,
         }),
         ShardRequest::Withdraw { subscriber: 1, messages: 2 },
+        ShardRequest::LimitRuns { subscriber: 1, per_key: 2 },
     ]
 }

@@ -196,6 +196,7 @@ fn expected(bytes: &[u8]) -> Option<Taken> {
                 Frame::Pong(_)
                 | Frame::Credit(_)
                 | Frame::Withdraw(_)
+                | Frame::RunLimit(_)
                 | Frame::Begun(_)
                 | Frame::CancelPull(_)
                 | Frame::Latencies(_)

@@ -38,7 +38,7 @@ use crate::{
 const SEVERAL_SHARDS: &str = "only an address with one shard can move\nnext: see `swarmmq placement ls` for the load of its shards";
 pub(super) const OTHER_SHARDS: &str = "the address has another number of shards, which cannot be changed\nnext: see `swarmmq address info`, or create another address";
 const TOO_MANY_SHARDS: &str = "an address cannot have more shards than its cluster\nnext: `swarmmq placement ls` lists them, and the setting cluster.shards adds some";
-const NO_KEY_LIMIT: &str = "a limit per key needs an address of order none: order key has one message of each key in work, and order total ignores keys\nnext: create another address with --order none";
+const NO_KEY_LIMIT: &str = "before data format 4, a limit per key needs an address of order none\nnext: run `swarmmq upgrade finalize` when all nodes are upgraded";
 const OTHER_MOVE: &str =
     "another request has begun to move the address\nnext: see `swarmmq address info` for its shard";
 
@@ -568,7 +568,8 @@ fn control(
     }
     let Some(known) = catalog.group(address, group) else { return Step::no_such_group() };
     let order = catalog.addresses.get(&address.base()).map(|entry| entry.order);
-    if change.key_limit.is_some_and(|limit| limit > 0) && order != Some(Order::None) {
+    let has_runs = catalog.members.format >= swarmmq_admin::format::FOURTH;
+    if change.key_limit.is_some_and(|limit| limit > 0) && order != Some(Order::None) && !has_runs {
         return Step::Fail(Code::OrderConflict, NO_KEY_LIMIT);
     }
     let shards = cx.shards.holding(address);

@@ -287,7 +287,7 @@ fn address_info(cx: &Context, address: &Address, views: Vec<View>) -> Result<Add
             lifetime: catalog.lifetime(address, &name),
             controls: catalog
                 .group(address, &name)
-                .map(|it| it.controls.controls)
+                .map(|it| it.controls.controls.shown())
                 .unwrap_or_default(),
             consumers: figures.consumers,
             limit_reached: figures.limit_reached,

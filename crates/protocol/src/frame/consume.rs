@@ -246,6 +246,27 @@ impl Withdraw {
     }
 }
 
+/// Says how many messages of one key a subscription wants to hold at a time. Only after a delivery
+/// that [keeps keys in order](DeliverItem::orders_keys).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunLimit {
+    /// Number of the subscription.
+    pub subscription: u32,
+    /// Most messages of one key. 0 counts as 1.
+    pub per_key: u32,
+}
+
+impl RunLimit {
+    pub(super) fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.subscription);
+        out.put_u32(self.per_key);
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { subscription: reader.u32()?, per_key: reader.u32()? })
+    }
+}
+
 /// Messages for a consumer, at consecutive offsets and with equal leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliverItem {
@@ -261,6 +282,9 @@ pub struct DeliverItem {
     pub failures: u32,
     /// A consumer was lost while it worked on this message. A worker runs it alone.
     pub is_suspect: bool,
+    /// The group leases runs of keys, so the consumer keeps the messages of each key in order. Only
+    /// for a client with [`Features::KEY_RUNS`](crate::extension::Features::KEY_RUNS).
+    pub orders_keys: bool,
     /// Length of the leases.
     pub lease: Duration,
     /// Not zero: the group has a rate, so their jobs need a [`SettleAction::Start`]. A worker that
@@ -274,6 +298,9 @@ pub struct DeliverItem {
 
 /// The bit above the count of failures that marks a suspect.
 const SUSPECT: u32 = 1 << 31;
+/// The bit below it, for [`DeliverItem::orders_keys`].
+const ORDERS_KEYS: u32 = 1 << 30;
+const FAILURES_MAX: u32 = ORDERS_KEYS - 1;
 
 impl DeliverItem {
     /// Most bytes of an item beside the rows of its batch.
@@ -302,7 +329,9 @@ impl Field for DeliverItem {
         out.put_u64(self.offset.0);
         out.put_u64(self.term.0);
         out.put_u32(self.attempt.0);
-        out.put_u32(self.failures.min(!SUSPECT) | if self.is_suspect { SUSPECT } else { 0 });
+        let suspect = if self.is_suspect { SUSPECT } else { 0 };
+        let orders_keys = if self.orders_keys { ORDERS_KEYS } else { 0 };
+        out.put_u32(self.failures.min(FAILURES_MAX) | suspect | orders_keys);
         put_millis(out, self.lease);
         put_millis(out, self.start_within);
         put_name(out, &self.reason);
@@ -311,9 +340,7 @@ impl Field for DeliverItem {
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (shard, offset) = (ShardId(reader.u32()?), Offset(reader.u64()?));
-        let (term, attempt, failures) =
-            (Term(reader.u64()?), Attempt(reader.u32()?), reader.u32()?);
-        let (failures, is_suspect) = (failures & !SUSPECT, failures & SUSPECT != 0);
+        let (term, attempt, flagged) = (Term(reader.u64()?), Attempt(reader.u32()?), reader.u32()?);
         let (lease, start_within) = (read_millis(reader)?, read_millis(reader)?);
         let (reason, batch) = (reader.name("reason")?, Batch::read(reader)?);
         offset.0.checked_add(batch.count().into()).ok_or(DecodeError::TooLarge("offset"))?;
@@ -322,8 +349,9 @@ impl Field for DeliverItem {
             offset,
             term,
             attempt,
-            failures,
-            is_suspect,
+            failures: flagged & FAILURES_MAX,
+            is_suspect: flagged & SUSPECT != 0,
+            orders_keys: flagged & ORDERS_KEYS != 0,
             lease,
             start_within,
             reason,
@@ -420,6 +448,11 @@ variants! {
 }
 
 impl SettleAction {
+    /// Whether the message returns to its group, unless that was its last attempt.
+    pub fn gives_back(self) -> bool {
+        matches!(self, Self::Nack { .. } | Self::Release | Self::Defer { .. })
+    }
+
     pub(super) fn put(self, out: &mut BytesMut) {
         let (action, argument) = match self {
             Self::Ack => (0, 0),

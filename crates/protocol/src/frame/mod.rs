@@ -33,8 +33,8 @@ use crate::{
 pub use self::{
     availability::Availability,
     consume::{
-        Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked, PeekedItem, Settle,
-        SettleAction, SettleItem, Settled, SettledRun, SettledRuns, Subscribe, Subscribed,
+        Begun, Credit, Deliver, DeliverItem, Held, LeaseLost, Peek, Peeked, PeekedItem, RunLimit,
+        Settle, SettleAction, SettleItem, Settled, SettledRun, SettledRuns, Subscribe, Subscribed,
         SubscriptionEnded, Unsubscribe, Withdraw,
     },
     hello::{ClientHello, ClientProof, Refused, ServerHello, Welcome},
@@ -155,6 +155,8 @@ kinds! {
     SubscriptionEnded = 0x2c;
     /// Takes the credit of a subscription back.
     Withdraw = 0x2d;
+    /// Limits the messages of one key that a subscription holds.
+    RunLimit = 0x2e;
     /// Request of an operator.
     Admin = 0x30;
     /// Response to `Admin`.

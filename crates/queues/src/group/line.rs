@@ -7,26 +7,15 @@ use std::{
 };
 
 use swarmmq_codec::{record, variants};
-use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order};
+use swarmmq_protocol::{delivery::Priority, id::KeyHash};
 
-use super::bounds::Limits;
-use crate::message::Message;
+use super::{bounds::Limits, runs::Runs};
 
 /// Turns after which the priorities repeat.
 pub(super) const CYCLE: usize = 13;
 
 /// Messages that take turns as one: those of a key, and with order `none` of one priority too.
 pub(crate) type Flow = (KeyHash, Priority);
-
-/// `None`: the key of `message` decides nothing, or it has none.
-#[inline]
-pub(crate) fn flow_of(order: Order, message: &Message) -> Option<Flow> {
-    match order {
-        Order::Total => None,
-        Order::Key => Some((message.key?, Priority::Normal)),
-        Order::None => Some((message.key?, message.priority)),
-    }
-}
 
 /// Place of a message in the lines. Sorted by line, then from its front to its back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,11 +34,22 @@ impl Place {
     }
 }
 
+/// The first place among `lines` in that of `priority`, with this standing or a later one.
+pub(super) fn first_in(
+    lines: &BTreeSet<Place>,
+    priority: Priority,
+    standing: Standing,
+) -> Option<Place> {
+    let start = Place { priority, standing, rank: (0, 0), offset: 0 };
+    lines.range(start..).next().filter(|it| it.priority == priority).copied()
+}
+
 /// What a checkout needs to know of its shard and its address.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rule {
     /// With order `key`: a leased message is followed by the next one of its key.
     pub(crate) batches_keys: bool,
+    pub(crate) runs: Runs,
     pub(crate) max_age: Duration,
     pub(crate) limits: Limits,
 }

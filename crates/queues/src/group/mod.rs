@@ -2,14 +2,16 @@
 //! which come next. This is replicated state: only `apply` changes it.
 //!
 //! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
-//! behind an earlier message of its key. Only a pull for batches leases one that is behind.
+//! behind an earlier message of its key. Only a run or a pull for batches leases one that is behind.
 //!
 //! The offset of a message is its place in the order of every group. For priorities, and the turns
 //! of keys and retries, see `scheduling.rs`. A group remembers only the messages that it has
 //! *touched*, by a lease or a redrive. `search.rs` finds the others, and `bounds.rs` limits both.
 
 pub mod bounds;
+pub mod key_rule;
 pub mod line;
+pub mod runs;
 mod scheduling;
 mod search;
 
@@ -29,7 +31,8 @@ use swarmmq_protocol::{
 };
 
 use self::{
-    line::{Flow, Place, Rotation, Standing, flow_of},
+    key_rule::KeyRule,
+    line::{Flow, Place, Rotation, Standing},
     search::Cursors,
 };
 use crate::{
@@ -115,7 +118,7 @@ impl Group {
         self.retries.get(&offset).is_some_and(|retry| retry.is_suspect)
     }
 
-    /// Offsets of the listed messages of `key`, in their order. Empty without order `key`.
+    /// Offsets of the listed messages of `key`, in their order. Empty unless keys are ordered.
     pub fn of_key(&self, key: KeyHash) -> impl Iterator<Item = u64> {
         self.schedule.keyed.range((key, 0)..=(key, u64::MAX)).map(|(_, offset)| *offset)
     }
@@ -128,11 +131,17 @@ impl Group {
     /// Length in bytes of the message that becomes ready when the leased one at `offset` is
     /// settled.
     pub fn length_behind(&self, messages: Messages<'_>, offset: u64) -> Option<u32> {
-        let flow = flow_of(messages.1, &*messages.0.get(offset)?)?;
-        match self.of_key(flow.0).nth(1) {
+        let flow = self.keys.flow_of(&*messages.0.get(offset)?)?;
+        match self.next_of_key(flow.0, offset) {
+            Some(next) if self.leases.contains(&next) => None,
             Some(next) => Some(messages.0.at(next).length),
             None => self.first_untouched(messages, flow, offset + 1).map(|(_, it)| it.length),
         }
+    }
+
+    /// Whether it holds or lists a message of any key that is ordered.
+    pub fn has_busy_key(&self) -> bool {
+        !self.schedule.keyed.is_empty()
     }
 
     /// Whether a settlement can make a message ready: one waits behind another of its key.
@@ -260,15 +269,30 @@ impl Group {
         retry.attempt = attempt.saturating_add(1);
         retry.standing = if messages.1 == Order::Key { Standing::New } else { Standing::Returned };
         change(retry);
-        self.list_again(messages.1, offset, &message);
+        self.list_again(offset, &message);
+        if let Some(key) = message.key.filter(|_| self.keys.has_runs()) {
+            self.list_first(messages, key);
+        }
+    }
+
+    /// Lists the first message of `key`, unless that has to wait for the end of a run.
+    fn list_first(&mut self, messages: Messages<'_>, key: KeyHash) {
+        if self.is_taken(key) {
+            return;
+        }
+        let first = self.of_key(key).next();
+        match first {
+            Some(first) => self.list(first, &messages.0.at(first)),
+            None => self.rotation.forget((key, Priority::Normal)),
+        }
     }
 
     /// Lists a message that has had a lease. After a batch, another one of its key can precede it.
     /// Then only its pause is listed.
-    pub(crate) fn list_again(&mut self, order: Order, offset: u64, message: &Message) {
+    pub(crate) fn list_again(&mut self, offset: u64, message: &Message) {
         let first = message.key.and_then(|key| self.of_key(key).next());
         if first.is_none_or(|first| first == offset) || self.has_pause(offset) {
-            self.list(order, offset, message);
+            self.list(offset, message);
         }
     }
 
@@ -277,44 +301,49 @@ impl Group {
     }
 
     /// Lists a message as paused, or as ready. No other one of its key precedes a ready one.
-    fn list(&mut self, order: Order, offset: u64, message: &Message) {
+    fn list(&mut self, offset: u64, message: &Message) {
         match self.retries.get(&offset) {
             _ if self.leases.contains(&offset) => {}
             Some(Retry { is_withheld: true, .. }) => {}
             Some(Retry { pause: Some(pause), .. }) => {
                 self.schedule.paused.insert((pause.until, offset));
             }
-            _ => self.enter_line(order, offset, message),
+            _ if message.key.is_some_and(|key| self.is_taken(key)) => {}
+            _ => self.enter_line(offset, message),
         }
     }
 
     /// Adds a stored message to the indexes: a touched one, or the first of a blocked key.
     fn enqueue(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
         debug_assert!(self.wants(offset), "{offset} is listed although it is settled");
-        if let (Order::Key, Some(key)) = (messages.1, message.key) {
+        if let Some(key) = message.key.filter(|_| self.keys.is_ordered()) {
             let first = self.of_key(key).next();
             let is_first = first.is_none_or(|first| offset < first);
             if let Some(passed) = first.filter(|_| is_first) {
-                self.leave_line(Order::Key, passed, &messages.0.at(passed));
+                self.leave_line(passed, &messages.0.at(passed));
             }
             assert!(self.schedule.keyed.insert((key, offset)), "{offset} is listed once");
             if !is_first && !self.has_pause(offset) {
                 return;
             }
         }
-        self.list(messages.1, offset, message);
+        self.list(offset, message);
     }
 
     /// Adds a message that a redrive has just stored for this group.
     pub(crate) fn readmit(&mut self, messages: Messages<'_>, offset: u64) {
         let message = messages.0.at(offset);
-        // It must not pass an earlier message of its key that no search has seen yet.
-        if let Some(flow) = flow_of(messages.1, &message).filter(|_| messages.1 == Order::Key)
+        self.list_earlier(messages, &message);
+        self.enqueue(messages, offset, &message);
+    }
+
+    /// Keeps a redriven message from passing an earlier one of its key that no search has seen yet.
+    fn list_earlier(&mut self, messages: Messages<'_>, message: &Message) {
+        if let Some(flow) = self.keys.flow_of(message).filter(|_| self.keys.is_ordered())
             && !self.blocked.contains_key(&flow)
         {
             self.block(messages, flow, 0);
         }
-        self.enqueue(messages, offset, &message);
     }
 
     /// Forgets lease, pause and place of a message that is settled or deleted. The next message of
@@ -324,19 +353,19 @@ impl Group {
             self.count_work(message, -1);
         } else {
             self.pass_on(messages, offset, message);
-            self.leave_line(messages.1, offset, message);
+            self.leave_line(offset, message);
         }
         let retry = self.retries.remove(&offset);
         self.schedule.withheld.remove(&offset);
         if let Some(pause) = retry.and_then(|retry| retry.pause) {
             self.schedule.paused.remove(&(pause.until, offset));
         }
-        let key = message.key.filter(|key| self.schedule.keyed.remove(&(*key, offset)));
-        let Some(key) = key else { return };
-        let next = self.of_key(key).next();
-        match next {
-            Some(next) => self.list(messages.1, next, &messages.0.at(next)),
-            None => self.rotation.forget((key, Priority::Normal)),
+        self.free_key(messages, offset, message);
+    }
+
+    fn free_key(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
+        if let Some(key) = message.key.filter(|key| self.schedule.keyed.remove(&(*key, offset))) {
+            self.list_first(messages, key);
         }
     }
 
@@ -344,14 +373,18 @@ impl Group {
     pub(crate) fn dequeue_all(&mut self, messages: Messages<'_>, offsets: Range<u64>) {
         let is_pushed = |lease: &Lease| matches!(lease.tenure, Tenure::Pushed { .. });
         let is_only_leased = self.leases.get(&offsets.start).is_some_and(is_pushed)
-            && self.schedule.keyed.is_empty()
-            && self.schedule.working.is_empty()
             && self.retries.range(offsets.clone()).next().is_none();
-        if is_only_leased {
-            self.leases.remove(offsets);
-        } else {
+        if !is_only_leased {
             messages.0.within(offsets).for_each(|(offset, it)| self.dequeue(messages, offset, &it));
+            return;
         }
+        if self.has_busy_key() || !self.schedule.working.is_empty() {
+            for (offset, message) in messages.0.within(offsets.clone()) {
+                self.count_work(&message, -1);
+                self.free_key(messages, offset, &message);
+            }
+        }
+        self.leases.remove(offsets);
     }
 
     /// The same for all messages at once.
@@ -377,9 +410,26 @@ impl Group {
         (self.cursors, self.blocked, self.schedule) = Default::default();
     }
 
+    /// Follows a change of its limit per key. Cost: that of [`Group::reindex`].
+    pub(crate) fn change_key_rule(&mut self, messages: Messages<'_>) {
+        let (old, new) = (self.keys, KeyRule::of(messages, self.controls.controls));
+        if new == KeyRule::Ignored {
+            let passed = std::mem::take(&mut self.blocked).into_values().min();
+            let cursor = &mut self.cursors.0[Priority::Normal as usize];
+            *cursor = passed.map_or(*cursor, |passed| passed.min(*cursor));
+        }
+        self.reindex(messages);
+        if old == KeyRule::Ignored {
+            for offset in Vec::from_iter(self.retries.keys().copied()) {
+                self.list_earlier(messages, &messages.0.at(offset));
+            }
+        }
+    }
+
     /// Computes the [`Schedule`] anew. Cost: O(leases + retries + blocked keys).
     pub(crate) fn reindex(&mut self, messages: Messages<'_>) {
         let all = messages.0;
+        self.keys = KeyRule::of(messages, self.controls.controls);
         let withheld = self.retries.iter().filter(|(_, it)| it.is_withheld).map(|(at, _)| *at);
         self.schedule = Schedule { withheld: withheld.collect(), ..Schedule::default() };
         for (offset, lease) in self.leases.clone().iter() {
@@ -399,9 +449,10 @@ impl Group {
     }
 
     /// Whether all messages that it names are stored, and are what it takes them for.
-    pub(crate) fn fits(&self, (all, order): Messages<'_>) -> bool {
+    pub(crate) fn fits(&self, messages @ (all, _): Messages<'_>) -> bool {
+        let keys = KeyRule::of(messages, self.controls.controls);
         let is_first = |(flow, offset): (&Flow, &u64)| {
-            self.is_untouched(*offset) && flow_of(order, &all.at(*offset)) == Some(*flow)
+            self.is_untouched(*offset) && keys.flow_of(&all.at(*offset)) == Some(*flow)
         };
         self.listed().all(|offset| all.contains(offset) && self.wants(offset))
             && self.settled.ranges().all(|(run, ())| {
@@ -418,6 +469,7 @@ impl Group {
         let mut anew = self.clone();
         anew.reindex(messages);
         self.check_cursors(messages);
+        assert_eq!(anew.keys, self.keys);
         assert_eq!(anew.schedule, self.schedule, "the indexes follow from the stored state");
     }
 
@@ -523,11 +575,11 @@ pub struct Schedule {
     pub(crate) line: BTreeSet<Place>,
     /// With order `none`: the ready messages that have a key, with their offsets.
     pub(crate) flows: BTreeSet<(Flow, Standing, u64)>,
-    /// With a limit per key: the number of leases of each key.
+    /// With a limit per key or with runs: the number of leases of each key.
     pub(crate) working: BTreeMap<KeyHash, u32>,
     /// Ends of pauses, with their offsets.
     pub(crate) paused: BTreeSet<(WallTime, u64)>,
-    /// With order `key`: key and offset of every listed message that has a key.
+    /// Where keys are ordered: key and offset of every listed message that has one.
     pub(crate) keyed: BTreeSet<(KeyHash, u64)>,
     /// Deadlines of pulled leases, with their offsets.
     deadlines: BTreeSet<(WallTime, u64)>,
@@ -580,6 +632,8 @@ record! {
         pub controls: VersionedControls,
         /// Which keys and priorities come next.
         pub rotation: Rotation,
+        /// What keys mean for it. That follows from its queue and its controls.
+        pub keys: KeyRule = KeyRule::Ignored,
         /// Indexes over all of the above.
         pub schedule: Schedule = Schedule::default(),
     }
@@ -616,7 +670,7 @@ pub(crate) mod tests {
 
     pub(crate) fn rule(batches_keys: bool) -> Rule {
         let limits = Group::default().limits(bounds::Bounds::default(), &Default::default());
-        Rule { batches_keys, max_age: Duration::ZERO, limits }
+        Rule { batches_keys, runs: runs::Runs::NONE, max_age: Duration::ZERO, limits }
     }
 
     pub(crate) fn check_out(queue: &mut Queue, name: &GroupName, at: u64) -> Vec<u64> {

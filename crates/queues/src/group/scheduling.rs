@@ -4,7 +4,7 @@
 //! only the first ready message of each key. When that one is leased, its key goes to the back of
 //! the line. So a new key waits for at most one message of each other key, however long their
 //! backlogs are. A message without a key counts as a key of its own. A pull for batches takes all
-//! that it can of a key in one turn.
+//! that it can of a key in one turn, and `runs.rs` has what else comes with a message.
 //!
 //! Within a line, messages that came back unprocessed are first. Due retries and new messages then
 //! take turns, so that neither starves the other: see [`Standing`]. With order `key` a message that
@@ -12,7 +12,7 @@
 //!
 //! Source: "On packet switches with infinite storage", Nagle, RFC 970.
 
-use std::{mem::discriminant, ops::Range};
+use std::{collections::BTreeSet, mem::discriminant, ops::Range};
 
 use swarmmq_protocol::{
     delivery::Priority,
@@ -25,10 +25,12 @@ use swarmmq_protocol::{
 use super::{
     Group, Messages, Retry,
     bounds::Limits,
-    line::{CYCLE, Flow, Place, Rule, Standing, flow_of},
+    key_rule::KeyRule,
+    line::{CYCLE, Flow, Place, Rule, Standing, first_in},
+    runs::Followers,
     search::{BLOCK_STEPS, CHECKOUT_STEPS, Finding, Search},
 };
-use crate::{index::MessageIndex, lease::Lease, message::Message};
+use crate::{index::MessageIndex, lease::Lease, lease_map::Held, message::Message};
 
 /// The line that is served next, while several wait: nine, three and one of thirteen.
 const PATTERN: [Priority; CYCLE] = {
@@ -40,24 +42,46 @@ const PATTERN: [Priority; CYCLE] = {
 const EXCEPTIONS_MAX: usize = 4096;
 
 /// One checkout in progress.
-struct Checkout<'a> {
-    messages: Messages<'a>,
-    lease: Lease,
-    rule: Rule,
+pub(super) struct Checkout<'a> {
+    pub(super) messages: Messages<'a>,
+    pub(super) lease: Lease,
+    pub(super) rule: Rule,
     /// For each priority.
-    searches: [Search<'a>; 3],
+    pub(super) searches: [Search<'a>; 3],
+    pub(super) followers: Followers,
     /// What the searches may still pass.
     steps: usize,
     /// The offset behind the last message.
-    end: u64,
-    messages_left: u64,
-    bytes_left: u32,
+    pub(super) end: u64,
+    pub(super) messages_left: u64,
+    /// How many of those may be no followers.
+    leading_left: u64,
+    pub(super) bytes_left: u32,
     leased: Vec<Range<u64>>,
 }
 
 impl Checkout<'_> {
     fn has_expired(&self, message: &Message) -> bool {
         message.has_expired(self.rule.max_age, self.lease.since)
+    }
+
+    /// A subscriber with any credit takes one message of any length.
+    fn has_bytes_for(&self, message: &Message) -> bool {
+        message.length <= self.bytes_left
+            || self.leased.is_empty() && self.lease.consumer().is_some()
+    }
+
+    /// Whether it may lease one more message that is no follower. That one is counted then.
+    #[inline]
+    pub(super) fn admits_leading(&mut self) -> bool {
+        let Some(left) = self.leading_left.checked_sub(1) else { return false };
+        self.leading_left = left;
+        true
+    }
+
+    /// Whether it may have to continue with followers alone.
+    pub(super) fn leaves_keys(&self) -> bool {
+        self.leading_left < self.messages_left
     }
 }
 
@@ -109,7 +133,8 @@ impl Group {
     /// Whether no lease or pause can end, and no retry waits in a line.
     pub(super) fn has_nothing_in_work(&self) -> bool {
         let is_new = |it: Place| it.standing == Standing::New;
-        let has_no_retry = |it| self.first_from(it, Standing::Returned).is_none_or(is_new);
+        let has_no_retry =
+            |it| first_in(&self.schedule.line, it, Standing::Returned).is_none_or(is_new);
         self.leases.is_empty()
             && self.schedule.paused.is_empty()
             && Priority::ALL.into_iter().all(has_no_retry)
@@ -136,12 +161,15 @@ impl Group {
             lease,
             rule,
             searches: Priority::ALL.map(|priority| self.search(messages, priority)),
+            followers: Followers::default(),
             steps: CHECKOUT_STEPS,
             end: messages.0.last_offset().map_or(0, |last| last + 1),
             messages_left: u64::from(messages_max).min(self.leases_left(rule.limits) as u64),
+            leading_left: rule.runs.leading_max.into(),
             bytes_left,
             leased: Vec::new(),
         };
+        self.note_earlier_keys(&mut checkout);
         let mut withheld = 0;
         while checkout.messages_left > 0
             && withheld < EXCEPTIONS_MAX.min(rule.limits.passes_max)
@@ -150,13 +178,14 @@ impl Group {
             let (offset, search) = (place.offset, &mut checkout.searches[place.priority as usize]);
             let head = search.head.as_ref().filter(|(at, _)| *at == offset).map(|(_, it)| it);
             let message = head.cloned().unwrap_or_else(|| messages.0.at(offset));
+            checkout.followers.line.remove(&place);
             if checkout.has_expired(&message) {
                 self.take(&mut checkout, offset, &message);
                 let attempt = self.attempt(offset).0;
                 self.retries.entry(offset).or_insert(Retry::new(attempt)).is_withheld = true;
                 self.schedule.withheld.insert(offset);
                 withheld += 1;
-            } else if message.length <= checkout.bytes_left {
+            } else if checkout.has_bytes_for(&message) {
                 self.rotation.advance(place, is_mixed);
                 self.serve(&mut checkout, place, &message, is_mixed);
             } else {
@@ -173,30 +202,42 @@ impl Group {
         let is_listed =
             self.pass_on(messages, offset, message) || self.retries.contains_key(&offset);
         if is_listed {
-            self.leave_line(messages.1, offset, message);
+            self.leave_line(offset, message);
             return false;
         }
         assert!(search.advance().is_some_and(|(at, _)| at == offset), "a search has found it");
         self.follow(search, checkout.end);
-        let key = message.key.filter(|_| messages.1 == Order::Key);
+        let key = message.key.filter(|_| self.keys.is_ordered());
         self.schedule.keyed.extend(key.map(|key| (key, offset)));
         true
     }
 
     /// Leases the message at `place`, and those that come with it.
     fn serve(&mut self, checkout: &mut Checkout<'_>, place: Place, of: &Message, is_mixed: bool) {
-        let Checkout { messages, lease, rule, .. } = *checkout;
+        let Checkout { messages, rule, .. } = *checkout;
         let is_unlisted = self.take(checkout, place.offset, of);
-        let (mut run, flow) = (place.offset..place.offset + 1, flow_of(messages.1, of));
-        checkout.bytes_left -= of.length;
-        // While nothing else waits, no rule can choose another message than the next one.
-        if is_unlisted && flow.is_none() && !is_mixed && self.schedule.line.is_empty() {
-            run.end = self.continue_run(checkout, run.start);
+        let flow = self.keys.flow_of(of);
+        if !flow.is_some_and(|(key, _)| self.is_taken(key)) {
+            assert!(checkout.admits_leading(), "only followers are served beyond the limit");
         }
-        self.begin_leases(run.clone(), of, lease);
-        checkout.messages_left -= count_of(&run);
-        push_range(&mut checkout.leased, run);
-        if let Some(flow) = flow.filter(|_| place.standing == Standing::New) {
+        self.lease_one(checkout, place.offset, of);
+        let mut keys = BTreeSet::new();
+        let mut end = place.offset + 1;
+        if self.takes_keyed_neighbours(checkout, place) {
+            end = self.lease_neighbours(checkout, place.offset, Some(&mut keys)).end;
+        } else if is_unlisted
+            && flow.is_none()
+            && !is_mixed
+            && self.schedule.line.is_empty()
+            && checkout.followers.line.is_empty()
+        {
+            // While nothing else waits, no rule can choose another message than the next one.
+            end = self.lease_neighbours(checkout, place.offset, None).end;
+        }
+        if self.keys.has_runs() {
+            keys.extend(of.key);
+            self.end_run(checkout, &keys, end);
+        } else if let Some(flow) = flow.filter(|_| place.standing == Standing::New) {
             self.go_to_back(messages, flow, self.may_block(rule.limits));
         }
         if let Some((key, _)) = flow.filter(|_| rule.batches_keys) {
@@ -204,35 +245,23 @@ impl Group {
         }
     }
 
-    /// Takes the untouched messages without a key that directly follow `first`. Returns their end.
-    fn continue_run(&mut self, checkout: &mut Checkout<'_>, first: u64) -> u64 {
-        let Checkout { messages: (_, order), lease, rule, messages_left, .. } = *checkout;
-        let count_max = messages_left.min(self.entries_left(rule.limits) as u64);
-        let (mut next, end) = (first + 1, self.next_named(first + 1).min(first + count_max));
-        let search = &mut checkout.searches[Priority::Normal as usize];
-        while let Some((offset, message)) = &search.head
-            && (*offset, flow_of(order, message)) == (next, None)
-            && next < end
-            && message.length <= checkout.bytes_left
-            && !message.has_expired(rule.max_age, lease.since)
-        {
-            (next, checkout.bytes_left) = (next + 1, checkout.bytes_left - message.length);
-            search.advance();
-        }
-        self.follow(search, checkout.end);
-        next
+    fn lease_one(&mut self, checkout: &mut Checkout<'_>, offset: u64, message: &Message) {
+        debug_assert!(message.key.is_none_or(|key| self.free_slots(key) > 0), "limit per key");
+        checkout.bytes_left = checkout.bytes_left.saturating_sub(message.length);
+        self.begin_leases(checkout, offset..offset + 1);
+        self.count_work(message, 1);
     }
 
-    /// Leases `first`, and the messages behind it at `offsets`, which have had no lease.
-    fn begin_leases(&mut self, offsets: Range<u64>, first: &Message, lease: Lease) {
+    /// Leases the messages at `offsets`, of which only the first can have had a lease.
+    pub(super) fn begin_leases(&mut self, checkout: &mut Checkout<'_>, offsets: Range<u64>) {
         debug_assert!(!self.has_pause(offsets.start), "{offsets:?} is leased during its pause");
-        debug_assert!(first.key.is_none_or(|key| self.free_slots(key) > 0), "limit per key");
         let from = self.attempts.leased_from.unwrap_or(u64::MAX);
         self.attempts.leased_from = Some(from.min(offsets.start));
         self.attempts.leased_to = self.attempts.leased_to.max(offsets.end);
         self.attempts.highest = self.attempts.highest.max(self.attempt(offsets.start).0);
-        self.insert_leases(offsets, lease);
-        self.count_work(first, 1);
+        self.insert_leases(offsets.clone(), checkout.lease);
+        checkout.messages_left -= count_of(&offsets);
+        push_range(&mut checkout.leased, offsets);
     }
 
     /// Leases the messages of `key` that follow `last`, up to one that is leased, paused, expired
@@ -240,6 +269,7 @@ impl Group {
     fn lease_behind(&mut self, checkout: &mut Checkout<'_>, key: KeyHash, mut last: u64) {
         while checkout.messages_left > 0
             && self.entries_left(checkout.rule.limits) > 0
+            && self.free_slots(key) > 0
             && let Some(offset) = self.next_of_key(key, last)
         {
             let message = checkout.messages.0.at(offset);
@@ -249,10 +279,8 @@ impl Group {
                 break;
             }
             self.pass_on(checkout.messages, offset, &message);
-            self.begin_leases(offset..offset + 1, &message, checkout.lease);
-            push_range(&mut checkout.leased, offset..offset + 1);
-            (last, checkout.messages_left) = (offset, checkout.messages_left - 1);
-            checkout.bytes_left -= message.length;
+            self.lease_one(checkout, offset, &message);
+            last = offset;
         }
     }
 
@@ -284,26 +312,33 @@ impl Group {
     /// Lists a message as ready that has left the list of pauses.
     fn resume(&mut self, messages: Messages<'_>, offset: u64) {
         self.retries.get_mut(&offset).expect("a pause belongs to a retry").pause = None;
-        self.list_again(messages.1, offset, &messages.0.at(offset));
+        self.list_again(offset, &messages.0.at(offset));
     }
 
     /// Moves a cursor to its next ready message, and returns its offset. `Err`: the search is cut.
     #[inline]
     fn next_found(&mut self, checkout: &mut Checkout<'_>, of: Priority) -> Result<Option<u64>, ()> {
-        let Checkout { messages, rule, searches, steps, end, .. } = checkout;
-        let search = &mut searches[of as usize];
+        let Checkout { messages, rule, end, .. } = *checkout;
         loop {
-            let finding = self.find(*messages, search, steps);
-            self.follow(search, *end);
-            match finding {
+            let search = &mut checkout.searches[of as usize];
+            let finding = self.find(messages, search, &mut checkout.steps);
+            self.follow(search, end);
+            let (flow, first) = match finding {
                 Finding::Ready(offset) => return Ok(Some(offset)),
-                Finding::Waits(flow, first) if self.may_block(rule.limits) => {
-                    *steps = steps.checked_sub(BLOCK_STEPS).ok_or(())?;
-                    self.block(*messages, flow, first);
-                }
-                Finding::Waits(..) | Finding::End => return Ok(None),
+                Finding::Waits(flow, first) => (flow, first),
+                Finding::End => return Ok(None),
                 Finding::Cut => return Err(()),
+            };
+            let is_at_cursor = search.head.as_ref().is_some_and(|(offset, _)| *offset == first);
+            let previous = self.previous_of_key(flow.0, first).filter(|_| is_at_cursor);
+            if previous.is_some_and(|it| self.may_continue(checkout, flow.0, it)) {
+                return Ok(Some(first));
             }
+            if !self.may_block(rule.limits) {
+                return Ok(None);
+            }
+            checkout.steps = checkout.steps.checked_sub(BLOCK_STEPS).ok_or(())?;
+            self.block(messages, flow, first);
         }
     }
 
@@ -311,33 +346,42 @@ impl Group {
     /// `None`: there is none, or only a longer search can tell which.
     fn next_place(&mut self, checkout: &mut Checkout<'_>) -> Option<(Place, bool)> {
         let (mut found, may_begin) = ([None; 3], self.entries_left(checkout.rule.limits) > 0);
-        for priority in Priority::ALL.into_iter().filter(|_| may_begin) {
+        let may_lead = checkout.leading_left > 0;
+        for priority in Priority::ALL.into_iter().filter(|_| may_begin && may_lead) {
             let offset = self.next_found(checkout, priority).ok()?;
             found[priority as usize] = offset.map(|offset| Place::at(priority, offset));
         }
         // Only with order `none` can one blocked key become any number of retries.
         let takes_new = may_begin || checkout.messages.1 != Order::None;
-        let first = |priority| self.first_of(priority, found[priority as usize], takes_new);
-        let line = &self.schedule.line;
-        let ends = [line.first().copied(), line.last().copied()].into_iter().chain(found);
-        if ends.flatten().all(|place| place.priority == Priority::Normal) {
+        let none = BTreeSet::new();
+        let lines = [
+            if may_lead { &self.schedule.line } else { &none },
+            if may_begin { &checkout.followers.line } else { &none },
+        ];
+        let first = |priority| self.first_of(lines, priority, found[priority as usize], takes_new);
+        let is_normal =
+            |place: Option<&Place>| place.is_none_or(|it| it.priority == Priority::Normal);
+        if lines.iter().all(|line| is_normal(line.first()) && is_normal(line.last()))
+            && found.iter().all(|place| is_normal(place.as_ref()))
+        {
             return first(Priority::Normal).map(|it| (it, false));
         }
         let preferred = PATTERN[usize::from(self.rotation.served)];
         [preferred].into_iter().chain(Priority::ALL).find_map(first).map(|it| (it, true))
     }
 
-    /// The first place in the line of `priority` with this standing or a later one.
-    fn first_from(&self, priority: Priority, standing: Standing) -> Option<Place> {
-        let start = Place { priority, standing, rank: (0, 0), offset: 0 };
-        self.schedule.line.range(start..).next().filter(|it| it.priority == priority).copied()
-    }
-
-    /// The place that the line of `priority` serves next, if its cursor has `found` one or none.
-    fn first_of(&self, priority: Priority, found: Option<Place>, takes_new: bool) -> Option<Place> {
+    /// The place that `lines` serve next in `priority`, if its cursor has `found` one or none.
+    fn first_of(
+        &self,
+        lines: [&BTreeSet<Place>; 2],
+        priority: Priority,
+        found: Option<Place>,
+        takes_new: bool,
+    ) -> Option<Place> {
         let first_from = |standing| {
-            let first = self.first_from(priority, standing).into_iter().chain(found).min();
-            first.filter(|it| takes_new || it.standing != Standing::New)
+            let listed = lines.iter().filter(|line| !line.is_empty());
+            let first = listed.filter_map(|line| first_in(line, priority, standing));
+            first.chain(found).min().filter(|it| takes_new || it.standing != Standing::New)
         };
         let first = first_from(Standing::Returned)?;
         let gives_way = matches!(first.standing, Standing::Retry(_))
@@ -365,7 +409,8 @@ impl Group {
     /// Sends the key of a leased message that has failed behind all that waits now, if that is its
     /// first. Else a key that fails at once would take every turn (promise P3).
     pub(crate) fn lose_turn(&mut self, messages: Messages<'_>, offset: u64, message: &Message) {
-        let key = message.key.filter(|key| self.of_key(*key).next() == Some(offset));
+        let is_first = |key: &KeyHash| self.of_key(*key).next() == Some(offset);
+        let key = message.key.filter(|key| self.keys.takes_turns() && is_first(key));
         let Some(flow) = key.map(|key| (key, Priority::Normal)) else { return };
         // The rank must outlast this message if another one waits.
         if self.blocked.len() < self.active_max as usize && !self.blocked.contains_key(&flow) {
@@ -383,36 +428,41 @@ impl Group {
     }
 
     fn rank_last(&mut self, all: &MessageIndex, flow: Flow) {
+        let rank = self.next_rank(all);
+        self.rotation.of_flows.insert(flow, rank);
+    }
+
+    /// A rank behind all that waits now.
+    pub(super) fn next_rank(&mut self, all: &MessageIndex) -> (u64, u64) {
         let (offset, number) = self.rotation.back;
         self.rotation.back = (offset.max(all.last_offset().unwrap_or(0)), number + 1);
-        self.rotation.of_flows.insert(flow, self.rotation.back);
+        self.rotation.back
     }
 
     /// Makes a ready message eligible.
-    pub(crate) fn enter_line(&mut self, order: Order, offset: u64, message: &Message) {
+    pub(crate) fn enter_line(&mut self, offset: u64, message: &Message) {
         let standing = self.standing(offset);
-        match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
+        match self.keys.flow_of(message).filter(|_| self.keys == KeyRule::Unordered) {
             Some(flow) => {
                 self.change_flow(flow, |it| _ = it.schedule.flows.insert((flow, standing, offset)))
             }
-            None => _ = self.schedule.line.insert(self.place_of(order, offset, message)),
+            None => _ = self.schedule.line.insert(self.place_of(offset, message)),
         }
     }
 
     /// Reverses [`Group::enter_line`]. Nothing happens if the message is not eligible.
-    pub(crate) fn leave_line(&mut self, order: Order, offset: u64, message: &Message) {
+    pub(crate) fn leave_line(&mut self, offset: u64, message: &Message) {
         let standing = self.standing(offset);
-        match message.key.filter(|_| order == Order::None).map(|key| (key, message.priority)) {
+        match self.keys.flow_of(message).filter(|_| self.keys == KeyRule::Unordered) {
             Some(flow) => {
                 self.change_flow(flow, |it| _ = it.schedule.flows.remove(&(flow, standing, offset)))
             }
-            None => _ = self.schedule.line.remove(&self.place_of(order, offset, message)),
+            None => _ = self.schedule.line.remove(&self.place_of(offset, message)),
         }
     }
 
-    fn place_of(&self, order: Order, offset: u64, message: &Message) -> Place {
-        let flow = message.key.filter(|_| order == Order::Key).map(|key| (key, Priority::Normal));
-        self.place(flow, message.priority, offset)
+    pub(super) fn place_of(&self, offset: u64, message: &Message) -> Place {
+        self.place(self.keys.flow_of(message), message.priority, offset)
     }
 
     fn place(&self, flow: Option<Flow>, priority: Priority, offset: u64) -> Place {
@@ -458,11 +508,19 @@ impl Group {
         heads
     }
 
+    /// Most leases of one key, where the controls decide that.
+    pub(super) fn key_limit(&self) -> Option<u32> {
+        let has_limits = self.keys == KeyRule::Unordered || self.keys.has_runs();
+        Some(self.controls.controls.key_limit).filter(|limit| *limit > 0 && has_limits)
+    }
+
     /// How many more messages of `key` can be leased.
     pub(super) fn free_slots(&self, key: KeyHash) -> usize {
-        match self.controls.controls.key_limit {
-            0 => usize::MAX,
-            max => max.saturating_sub(*self.schedule.working.get(&key).unwrap_or(&0)) as usize,
+        match self.key_limit() {
+            None => usize::MAX,
+            Some(max) => {
+                max.saturating_sub(*self.schedule.working.get(&key).unwrap_or(&0)) as usize
+            }
         }
     }
 
@@ -483,12 +541,16 @@ impl Group {
 
     /// Counts a lease that begins or ends against the limit of its key.
     pub(crate) fn count_work(&mut self, message: &Message, change: i32) {
-        let Some(key) = message.key.filter(|_| self.controls.controls.key_limit > 0) else {
+        let is_counted = self.keys.has_runs() || self.key_limit().is_some();
+        let Some(key) = message.key.filter(|_| is_counted) else { return };
+        let count = self.schedule.working.entry(key).or_insert(0);
+        *count = count.checked_add_signed(change).expect("a lease that ends was counted");
+        if *count == 0 {
+            self.schedule.working.remove(&key);
+        }
+        if self.keys.has_runs() {
             return;
-        };
-        let count = self.schedule.working.remove(&key).unwrap_or(0).checked_add_signed(change);
-        let count = count.expect("a lease that ends was counted when it began");
-        self.schedule.working.extend((count > 0).then_some((key, count)));
+        }
         for flow in Priority::ALL.map(|priority| (key, priority)) {
             if self.flow_from(flow, Standing::Returned).next().is_some() {
                 self.change_flow(flow, |_| {});

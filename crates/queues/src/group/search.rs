@@ -13,13 +13,9 @@ use bytes::BytesMut;
 use swarmmq_codec::{DecodeError, Field, Reader};
 use swarmmq_protocol::{delivery::Priority, id::KeyHash, order::Order};
 
-use super::{
-    Group, Messages,
-    bounds::Limits,
-    line::{Flow, flow_of},
-};
+use super::{Group, Messages, bounds::Limits, line::Flow};
 use crate::{
-    index::{Indexed, OfPriority},
+    index::{Indexed, MessageIndex, OfPriority},
     message::Message,
 };
 
@@ -59,6 +55,19 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
+    /// Stands at the first message of `priority` from `offset` on.
+    #[inline]
+    pub(super) fn from(all: &'a MessageIndex, priority: Priority, offset: u64) -> Self {
+        let mut rest = all.of_priority(priority, offset);
+        Self { priority, head: rest.next(None), rest, streak: (None, 0) }
+    }
+
+    /// Stands behind all messages.
+    #[inline]
+    pub(super) fn ended(all: &'a MessageIndex) -> Self {
+        Self { priority: Priority::Normal, head: None, rest: all.nothing(), streak: (None, 0) }
+    }
+
     /// Goes to the next message, and returns the one at which it stood.
     #[inline]
     pub(super) fn advance(&mut self) -> Option<Indexed<'a>> {
@@ -117,8 +126,7 @@ impl Group {
 
     #[inline]
     pub(super) fn search<'a>(&self, (all, _): Messages<'a>, priority: Priority) -> Search<'a> {
-        let mut rest = all.of_priority(priority, self.cursor(priority));
-        Search { priority, head: rest.next(None), rest, streak: (None, 0) }
+        Search::from(all, priority, self.cursor(priority))
     }
 
     /// Moves a cursor to where `search` stands. `end`: the offset behind the last message.
@@ -137,7 +145,7 @@ impl Group {
         steps: &mut usize,
     ) -> Finding {
         while let Some((offset, message)) = &search.head {
-            let flow = flow_of(messages.1, message);
+            let flow = self.keys.flow_of(message);
             let is_blocked =
                 |flow: &Flow| search.streak.0 == Some(flow.0) || self.blocked.contains_key(flow);
             let key = flow.filter(is_blocked).map(|(key, _)| key);
@@ -157,16 +165,16 @@ impl Group {
     /// Whether an untouched message, whose key is not blocked, is ready.
     #[inline]
     fn examine(&self, messages: Messages<'_>, offset: u64, message: &Message) -> Finding {
-        let Some(flow @ (key, _)) = flow_of(messages.1, message) else {
+        let Some(flow @ (key, _)) = self.keys.flow_of(message) else {
             return Finding::Ready(offset);
         };
         // With order `key`, the cursor of another priority can be before an earlier message.
         let others = priorities_of(messages.1, flow).filter(|it| *it != message.priority);
         let firsts = others.filter_map(|it| self.untouched(messages, (key, it), 0).next());
         let first = firsts.map(|(offset, _)| offset).fold(offset, u64::min);
-        let is_free = match messages.1 {
-            Order::Key => first == offset && self.of_key(key).next().is_none(),
-            _ => self.free_slots(key) > 0,
+        let is_free = match self.keys.is_ordered() {
+            true => first == offset && self.of_key(key).next().is_none(),
+            false => self.free_slots(key) > 0,
         };
         if is_free { Finding::Ready(offset) } else { Finding::Waits(flow, first) }
     }
@@ -212,7 +220,7 @@ impl Group {
     /// If the message at `offset` is the listed one of a blocked key, lists the next one too.
     /// Returns whether it is.
     pub(super) fn pass_on(&mut self, messages: Messages<'_>, offset: u64, of: &Message) -> bool {
-        let flow = flow_of(messages.1, of).filter(|it| self.blocked.get(it) == Some(&offset));
+        let flow = self.keys.flow_of(of).filter(|it| self.blocked.get(it) == Some(&offset));
         flow.inspect(|flow| self.block(messages, *flow, offset + 1)).is_some()
     }
 
@@ -233,7 +241,7 @@ impl Group {
                 let cost = match finding {
                     Finding::Ready(_) => {
                         let (_, message) = own.advance().expect("it was found");
-                        if self.takes_slot(messages.1, &message, &mut taken) {
+                        if self.takes_slot(&message, &mut taken) {
                             return Some(message.length);
                         }
                         1
@@ -252,9 +260,9 @@ impl Group {
 
     /// Whether the key of a ready message has a slot beside those that are `taken`, and takes it.
     #[inline]
-    fn takes_slot(&self, order: Order, of: &Message, taken: &mut BTreeMap<KeyHash, usize>) -> bool {
-        let Some((key, _)) = flow_of(order, of) else { return true };
-        let slots = if order == Order::Key { 1 } else { self.free_slots(key) };
+    fn takes_slot(&self, of: &Message, taken: &mut BTreeMap<KeyHash, usize>) -> bool {
+        let Some((key, _)) = self.keys.flow_of(of) else { return true };
+        let slots = if self.keys.is_ordered() { 1 } else { self.free_slots(key) };
         slots == usize::MAX || *taken.entry(key).and_modify(|it| *it += 1).or_insert(1) <= slots
     }
 
@@ -274,10 +282,10 @@ impl Group {
     }
 
     /// Asserts the invariant of this file. Cost: O(messages).
-    pub(super) fn check_cursors(&self, (all, order): Messages<'_>) {
+    pub(super) fn check_cursors(&self, (all, _): Messages<'_>) {
         let mut firsts = BTreeMap::new();
         for (offset, message) in all.iter_from(self.floor).filter(|it| self.is_untouched(it.0)) {
-            match flow_of(order, &message).filter(|flow| self.blocked.contains_key(flow)) {
+            match self.keys.flow_of(&message).filter(|flow| self.blocked.contains_key(flow)) {
                 Some(flow) => _ = firsts.entry(flow).or_insert(offset),
                 None => assert!(offset >= self.cursor(message.priority), "{offset} was passed"),
             }

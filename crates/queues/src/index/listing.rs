@@ -148,6 +148,11 @@ impl MessageIndex {
         chosen.filter(move |(_, message)| message.key == Some(key))
     }
 
+    /// Whether it lists the key of any message.
+    pub fn has_keys(&self) -> bool {
+        self.listed(List::Key, 0..=VALUE_MAX).next().is_some()
+    }
+
     /// A message with this id. Cost: O(chunks + open messages), and the few chunks near it.
     pub(crate) fn with_id(&self, id: MessageId) -> Option<super::Indexed<'_>> {
         let fingerprint = super::packed::fingerprint(id);

@@ -428,6 +428,13 @@ impl MessageIndex {
         OfPriority { priority, from, current: None, later: self.chunks.range(first..) }
     }
 
+    /// A walk that has reached its end.
+    #[inline]
+    pub(crate) fn nothing(&self) -> OfPriority<'_> {
+        let later = self.chunks.range(..0);
+        OfPriority { priority: Priority::Normal, from: u64::MAX, current: None, later }
+    }
+
     /// Numbers whose sum is that of the messages at these offsets: one for each whole packed chunk,
     /// and one for each other message.
     pub(crate) fn counts_within(

@@ -50,6 +50,11 @@ impl Queue {
         usages: &Usages,
     ) -> Option<Rule> {
         let limits = self.groups.get(name)?.limits(bounds, usages);
-        Some(Rule { batches_keys: false, max_age: self.settings.max_age, limits })
+        Some(Rule {
+            batches_keys: false,
+            runs: crate::group::runs::Runs::NONE,
+            max_age: self.settings.max_age,
+            limits,
+        })
     }
 }

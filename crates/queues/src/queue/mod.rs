@@ -17,6 +17,7 @@ pub mod set;
 
 use std::{borrow::Cow, collections::BTreeMap, ops::Range, sync::Arc};
 
+use swarmmq_admin::group::Controls;
 use swarmmq_protocol::{
     envelope::Head,
     id::{Address, GroupName, LaneName, Offset},
@@ -109,9 +110,24 @@ impl Queue {
         (self.messages.len() + self.delayed.len()) as u64 - self.doubles
     }
 
-    /// What the index of the messages that are due lists, and that of the delayed ones.
-    pub(crate) fn listings(order: Order) -> [Listing; 2] {
-        [if order == Order::Total { Listing::Times } else { Listing::Keys }, Listing::Times]
+    /// Lets order `total` keep keys in order, as it does from data format 4 on. The groups that it
+    /// has go on ignoring them. Cost: O(messages with keys).
+    pub(crate) fn list_keys(&mut self) {
+        if self.messages.listing() == Listing::Keys {
+            return;
+        }
+        self.messages.list(Listing::Keys);
+        for group in self.groups.values_mut() {
+            group.controls.controls.key_limit = Controls::KEYS_IGNORED;
+        }
+    }
+
+    /// The same for a new queue, if its shard has that format.
+    pub(crate) fn in_format_4(mut self, is_so: bool) -> Self {
+        if is_so {
+            self.list_keys();
+        }
+        self
     }
 
     /// Computes the indexes of its groups anew.
@@ -125,6 +141,7 @@ impl Queue {
         if !self.groups.contains_key(name) {
             let mut group = Box::new(Group::starting_at(floor, self.passed_over(None, floor)));
             (group.revision, group.owner) = (revision, owner);
+            group.reindex(self.indexed());
             self.groups.insert(name.clone(), group);
         }
     }
@@ -192,7 +209,8 @@ impl Queue {
         settings: Settings,
         revision: u64,
     ) -> Self {
-        let [messages, delayed] = Self::listings(order).map(MessageIndex::new);
+        let listing = if order == Order::Total { Listing::Times } else { Listing::Keys };
+        let [messages, delayed] = [listing, Listing::Times].map(MessageIndex::new);
         Self {
             address,
             revision,

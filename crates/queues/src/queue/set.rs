@@ -106,7 +106,7 @@ impl Queues {
     }
 
     /// All queues in no order, for a change that leaves the idle ones idle.
-    pub(super) fn each_mut(&mut self) -> impl Iterator<Item = &mut Queue> {
+    pub(crate) fn each_mut(&mut self) -> impl Iterator<Item = &mut Queue> {
         self.active.values_mut().chain(self.idle.values_mut()).map(AsMut::as_mut)
     }
 

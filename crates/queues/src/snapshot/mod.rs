@@ -7,6 +7,7 @@ pub mod portable;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use swarmmq_admin::format::FOURTH;
 use swarmmq_codec::{DecodeError, Field, Reader, put_number};
 use swarmmq_protocol::{envelope::Head, id::Offset, limits::SEQUENCE_MAX, time::WallTime};
 
@@ -68,8 +69,8 @@ enum ChunkSource<'a, 'b> {
 
 impl State {
     /// Decodes a state in [`Form::Whole`].
-    pub fn read(r: &mut Reader, bugs: Bugs) -> Result<Self, DecodeError> {
-        Self::read_with(r, Form::Whole, &mut ChunkSource::Log(&mut |_, _, _| None), bugs)
+    pub fn read(r: &mut Reader, format: u8, bugs: Bugs) -> Result<Self, DecodeError> {
+        Self::read_with(r, format, Form::Whole, &mut ChunkSource::Log(&mut |_, _, _| None), bugs)
     }
 
     /// Decodes a state in [`Form::Logged`], and reads the chunks that it names.
@@ -77,6 +78,7 @@ impl State {
     /// `Err(Some(_))`: the chunk at this position is damaged or missing. `Err(None)`: malformed.
     pub fn read_logged(
         r: &mut Reader,
+        format: u8,
         read: &mut ReadLog<'_>,
         bugs: Bugs,
     ) -> Result<Self, Option<Position>> {
@@ -86,7 +88,8 @@ impl State {
             lost = chunk.is_none().then(|| lost.unwrap_or(place));
             chunk
         };
-        Self::read_with(r, Form::Logged, &mut ChunkSource::Log(&mut stored), bugs).map_err(|_| lost)
+        Self::read_with(r, format, Form::Logged, &mut ChunkSource::Log(&mut stored), bugs)
+            .map_err(|_| lost)
     }
 
     /// The state as a restart would find it.
@@ -94,7 +97,8 @@ impl State {
     pub(crate) fn reloaded(&self) -> Self {
         let mut out = BytesMut::new();
         self.put(&mut out, Form::Whole);
-        Self::read(&mut Reader::new(out.freeze()), self.bugs).unwrap()
+        let format = if self.has_jobs { FOURTH } else { swarmmq_admin::format::FIRST };
+        Self::read(&mut Reader::new(out.freeze()), format, self.bugs).unwrap()
     }
 
     /// All packed chunks, to note where the log has them.
@@ -121,6 +125,7 @@ impl State {
 
     fn read_with(
         r: &mut Reader,
+        format: u8,
         form: Form,
         chunks: &mut ChunkSource<'_, '_>,
         bugs: Bugs,
@@ -134,12 +139,14 @@ impl State {
             Ok((address, Table { window, held, released, unchecked: start..end }))
         };
         let dedup_keys = (0..r.length()?).map(|_| read_table(r)).collect::<Result<_, _>>()?;
-        let mut queues: Queues =
-            (0..r.length()?).map(|_| read_queue(r, form, chunks)).collect::<Result<_, _>>()?;
+        let mut queues: Queues = (0..r.length()?)
+            .map(|_| read_queue(r, format, form, chunks))
+            .collect::<Result<_, _>>()?;
         let mut group_usages = Usages::default();
         queues.active_mut().for_each(|queue| queue.count_groups(&mut group_usages));
         let state = Self {
             jobs: read_jobs(r, form, chunks)?,
+            has_jobs: format >= FOURTH,
             time,
             doubt,
             downtimes,
@@ -318,12 +325,14 @@ fn read_chunk(
 /// Refuses a queue with a group that names a message which it lacks.
 fn read_queue(
     r: &mut Reader,
+    format: u8,
     form: Form,
     chunks: &mut ChunkSource<'_, '_>,
 ) -> Result<Queue, DecodeError> {
     let (address, (revision, order, shards, moved), (copied_below, start, end), settings) =
         Field::read(r)?;
-    let mut queue = Queue::new(address, (order, shards), settings, revision);
+    let mut queue =
+        Queue::new(address, (order, shards), settings, revision).in_format_4(format >= FOURTH);
     (queue.moved, queue.copied_below, queue.once_leased) = (moved, copied_below, start..end);
     for index in [&mut queue.messages, &mut queue.delayed] {
         *index = read_index(r, form, chunks, index.listing())?;

@@ -66,9 +66,19 @@ impl Chunks {
     }
 
     /// Decodes a state in [`Form::Portable`]. All its payloads are missing: see [`State::holes`].
-    pub fn read_state(mut self, r: &mut Reader, bugs: Bugs) -> Result<State, DecodeError> {
-        let state =
-            State::read_with(r, Form::Portable, &mut ChunkSource::Transfer(&mut self), bugs)?;
+    pub fn read_state(
+        mut self,
+        r: &mut Reader,
+        format: u8,
+        bugs: Bugs,
+    ) -> Result<State, DecodeError> {
+        let state = State::read_with(
+            r,
+            format,
+            Form::Portable,
+            &mut ChunkSource::Transfer(&mut self),
+            bugs,
+        )?;
         if self.0.is_empty() { Ok(state) } else { Err(MISCOUNTED) }
     }
 }

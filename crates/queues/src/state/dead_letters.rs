@@ -195,7 +195,7 @@ impl State {
         let settings = queue.settings.for_dead_letters();
         let (layout, revision) = ((queue.order, queue.shards), queue.revision);
         self.queues.get_or_create(&dead_address, || {
-            Queue::new(dead_address.clone(), layout, settings, revision)
+            Queue::new(dead_address.clone(), layout, settings, revision).in_format_4(self.has_jobs)
         });
         let (group, origin, reason) = (name.clone(), Offset(offset), reason.to_owned());
         let dead = DeadLetter { group, origin, reason, attempts, failures, at: self.time };

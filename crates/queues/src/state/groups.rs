@@ -56,7 +56,7 @@ impl State {
             return Outcome::Refused(Code::NoSuchGroup);
         };
         if self.bugs.has(Bug::ExceedKeyLimit) {
-            controls.controls.key_limit *= 2;
+            controls.controls.key_limit = controls.controls.key_limit.saturating_mul(2);
         }
         if self.bugs.has(Bug::IgnoreGroupPauses) {
             controls.controls.paused_until = WallTime(0);
@@ -64,7 +64,7 @@ impl State {
         if group.controls.version < controls.version {
             let old = std::mem::replace(&mut group.controls, controls);
             if old.controls.key_limit != controls.controls.key_limit {
-                group.reindex((&queue.messages, queue.order));
+                group.change_key_rule((&queue.messages, queue.order));
             }
         }
         Outcome::Done

@@ -19,7 +19,7 @@ use crate::{
     bug::{Bug, Bugs},
     clock::deadline,
     fact::{End, Fact, Lessee},
-    group::{Group, Pause, bounds::Bounds},
+    group::{Group, Pause, bounds::Bounds, line::Rule, runs::Runs},
     lease::{Cause, Holder, Lease, Loss, Returned, Tenure},
     lease_map::Held,
     message::{Excerpt, Message},
@@ -27,16 +27,18 @@ use crate::{
 };
 
 impl State {
-    /// Leases at most `max` ready messages to `holder`. `None`: the group does not exist.
+    /// Leases ready messages to `holder`, within the `limits` of messages and bytes. `None`: the
+    /// group does not exist.
     pub(crate) fn check_out(
         &mut self,
         (address, name): (&Address, &GroupName),
         holder: Holder,
-        max: u32,
+        limits: (u32, u32),
+        runs: Runs,
         bounds: Bounds,
     ) -> Option<Fact> {
         let queue = self.queues.get_mut(address)?;
-        let rule = queue.rule_of(name, bounds, &self.group_usages)?;
+        let rule = Rule { runs, ..queue.rule_of(name, bounds, &self.group_usages)? };
         let group = queue.groups.get_mut(name)?;
         let lease = Lease {
             since: self.time,
@@ -47,7 +49,7 @@ impl State {
                 loss: None,
             },
         };
-        let offsets = group.check_out((&queue.messages, queue.order), lease, (max, u32::MAX), rule);
+        let offsets = group.check_out((&queue.messages, queue.order), lease, limits, rule);
         group.count(&mut self.group_usages);
         let lessee = Lessee::Holder(holder);
         Some(Fact::Leased { address: address.clone(), group: name.clone(), lessee, offsets })

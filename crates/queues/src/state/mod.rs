@@ -47,6 +47,7 @@ use crate::{
     dedup_keys::DedupKeys,
     event::Event,
     fact::{Deletion, End, Fact},
+    group::runs::Runs,
     index::ChunkSize,
     jobs::Jobs,
     lease::Loss,
@@ -86,8 +87,7 @@ pub struct State {
     pub queues: Queues,
     /// Follow-ups, records, batches and schedules.
     pub jobs: Jobs,
-    /// The entry that is applied has data format 4, so the options of jobs count. Its caller says
-    /// so before each entry.
+    /// The shard has data format 4, so the options of jobs count, and order `total` has keys.
     pub has_jobs: bool,
     /// Local: what the messages of each principal take; follows from the queues.
     pub usages: Usages,
@@ -114,6 +114,12 @@ impl State {
     /// A state without queues, in which these bugs are planted.
     pub fn new(bugs: Bugs) -> Self {
         Self { bugs, ..Self::default() }
+    }
+
+    /// Called once, before the first entry of data format 4. Cost: O(queues + messages with keys).
+    pub fn enter_format_4(&mut self) {
+        self.has_jobs = true;
+        self.queues.each_mut().for_each(Queue::list_keys);
     }
 
     /// Applies one committed event of an entry stamped `time`.
@@ -183,7 +189,9 @@ impl State {
             }
             Event::QueuePurged { address } => self.purge(address, DeletionCause::Purge, facts),
             Event::GroupCreated { address, group, start, revision, owner } => {
-                self.make_group((address, group), *start, (*revision, *owner), facts)
+                let outcome = self.make_group((address, group), *start, (*revision, *owner), facts);
+                self.plant_at_new_group(address, group);
+                outcome
             }
             Event::GroupRemoved { address, group, revision } => {
                 self.remove_group((address, group), *revision, facts)
@@ -192,7 +200,19 @@ impl State {
                 self.seek((address, group), *start, facts)
             }
             Event::Checkout { address, group, holder, max, bounds } => {
-                facts.extend(self.check_out((address, group), *holder, *max, *bounds));
+                let limits = (*max, u32::MAX);
+                facts.extend(self.check_out(
+                    (address, group),
+                    *holder,
+                    limits,
+                    Runs::NONE,
+                    *bounds,
+                ));
+                Outcome::Done
+            }
+            Event::RunsCheckout { address, group, holder, max, bytes_max, runs, bounds } => {
+                let limits = (*max, *bytes_max);
+                facts.extend(self.check_out((address, group), *holder, limits, *runs, *bounds));
                 Outcome::Done
             }
             Event::Pulled { address, group, take, bounds } => {
@@ -259,7 +279,10 @@ impl State {
         revision: u64,
     ) -> Outcome {
         let order = if self.bugs.has(Bug::IgnoreKeyLocks) { Order::None } else { order };
-        let made = || Queue::new(address.clone(), (order, shards), settings.clone(), revision);
+        let made = || {
+            Queue::new(address.clone(), (order, shards), settings.clone(), revision)
+                .in_format_4(self.has_jobs)
+        };
         self.queues.get_or_create(address, made);
         Outcome::Done
     }

@@ -1,5 +1,11 @@
 //! Planted bugs that change the replicated state. They do nothing outside the simulator.
 
+use swarmmq_admin::group::Controls;
+use swarmmq_protocol::{
+    id::{Address, GroupName},
+    order::Order,
+};
+
 use super::State;
 use crate::{bug::Bug, group::line::Rotation};
 
@@ -42,6 +48,16 @@ impl State {
                 retry.failures += u32::from(adds_failure);
             }
             queue.reindex();
+        }
+    }
+
+    pub(super) fn plant_at_new_group(&mut self, address: &Address, name: &GroupName) {
+        if self.bugs.has(Bug::OvertakeFailedKey)
+            && let Some(queue) = self.queues.get_mut(address).filter(|it| it.order == Order::Total)
+            && let Some(group) = queue.groups.get_mut(name)
+        {
+            group.controls.controls.key_limit = Controls::KEYS_IGNORED;
+            group.change_key_rule((&queue.messages, queue.order));
         }
     }
 }

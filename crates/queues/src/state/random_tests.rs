@@ -1,8 +1,11 @@
 //! Random events on one queue, with and without tight bounds.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{borrow::Cow, collections::BTreeSet, time::Duration};
 
-use swarmmq_admin::{group::GroupLimit, message::MessageRef};
+use swarmmq_admin::{
+    group::{Controls, GroupLimit},
+    message::MessageRef,
+};
 use swarmmq_protocol::{
     delivery::Priority,
     id::{Address, Attempt, ConsumerId, GroupName, KeyHash, NodeId, Offset, PullId, ShardId},
@@ -15,9 +18,10 @@ use super::State;
 use crate::{
     event::Event,
     fact::Fact,
-    group::{Group, bounds::Bounds},
+    group::{Group, bounds::Bounds, runs::Runs},
     index::ChunkSize,
     lease::{Cause, Holder, Returned, Take},
+    lease_map::Held,
     message::{Message, Timing},
     owner::Owner,
     payload::NOWHERE,
@@ -33,6 +37,8 @@ struct Story {
     draws: u64,
     /// All offsets that were leased, in order.
     leased: Vec<u64>,
+    /// A group has had another rule for keys, by which several consumers may still hold one.
+    has_changed_rule: bool,
 }
 
 fn name(number: u64) -> GroupName {
@@ -45,12 +51,19 @@ impl Story {
         let min_age = Duration::from_millis(seed / 3 % 2 * 300);
         let backoff_first = Duration::from_millis(9);
         let settings = Settings { min_age, attempts_max: 3, backoff_first, ..Settings::default() };
-        let mut queue = Queue::new(address.clone(), (order, Default::default()), settings, 1);
+        let has_jobs = seed >= 36;
+        let mut queue = Queue::new(address.clone(), (order, Default::default()), settings, 1)
+            .in_format_4(has_jobs);
         (0..2).for_each(|it| queue.add_group(&name(it), (1, Owner::default()), 0));
+        if has_jobs && order == Order::Key {
+            queue.groups.values_mut().for_each(|it| it.controls.controls.key_limit = 6);
+            queue.reindex();
+        }
         let queues = [queue].into_iter().collect();
-        let mut state = State { queues, chunk_size, time: WallTime(1000), ..State::default() };
+        let mut state =
+            State { queues, chunk_size, has_jobs, time: WallTime(1000), ..State::default() };
         state.grants.of_others = bounds;
-        Self { state, address, seed, draws: 0, leased: Vec::new() }
+        Self { state, address, seed, draws: 0, leased: Vec::new(), has_changed_rule: false }
     }
 
     fn draw(&mut self, below: u64) -> u64 {
@@ -102,16 +115,52 @@ impl Story {
         let (pull, gateway, lease) = (PullId(self.draws.into()), NodeId(1), Duration::ZERO);
         let batches_keys = self.queue().order == Order::Key && self.draws.is_multiple_of(2);
         let take = Take { pull, gateway, messages_max: max, bytes_max: 5, lease, batches_keys };
-        let (holder, name) = (Holder { consumer: ConsumerId(1), order: 1 }, group.clone());
+        let consumer = ConsumerId(1 + u128::from(self.draw(3) / 2));
+        let (holder, name) = (Holder { consumer, order: self.draws }, group.clone());
+        let per_key = [1, 3, u32::MAX, u32::MAX][self.draw(4) as usize];
+        let runs = match self.draw(2) {
+            0 => Runs { per_key, leading_max: u32::MAX, extends: true },
+            _ => Runs { per_key, leading_max: 1 + self.draw(3) as u32, extends: false },
+        };
+        let extends = !is_pull && runs.extends && before.keys.has_runs();
+        let has_followers = extends
+            && before
+                .holders_of_followers(self.queue().indexed(), limits, |_| per_key)
+                .any(|it| it == consumer);
         let leased = self.apply(&match is_pull {
             true => Event::Pulled { address, group, take, bounds },
+            false if before.keys.has_runs() => {
+                Event::RunsCheckout { address, group, holder, max, bytes_max: 99, runs, bounds }
+            }
             false => Event::Checkout { address, group, holder, max, bounds },
         });
         let after: &Group = &self.queue().groups[&name];
-        assert!(is_ready.is_none() || *after != *before, "the leader would repeat it for ever");
-        assert!(is_ready.is_some() || leased.is_empty(), "the leader would not propose it");
+        let is_foreseen = is_ready.is_some() || has_followers;
+        assert!(!is_foreseen || *after != *before, "the leader would repeat it for ever");
+        // A group that can block no more keys may miss the followers at its cursor.
+        let may_miss = extends && bounds.active_max < 1000;
+        assert!(is_foreseen || leased.is_empty() || may_miss, "the leader would not propose it");
         assert!(after.leases.len() <= bounds.active_max as usize);
+        if after.keys.is_ordered() {
+            self.check_keys(&name, &leased);
+        }
         leased
+    }
+
+    /// Asserts that each of these new leases follows all earlier messages of its key, and that the
+    /// same consumer or pull holds those.
+    fn check_keys(&self, name: &GroupName, leased: &[u64]) {
+        let (all, group) = (&self.queue().messages, &self.queue().groups[name]);
+        let holder = |offset| group.leases.get(&offset).map(Held::consumer);
+        for &offset in leased {
+            let Some(key) = all.at(offset).key else { continue };
+            let earlier =
+                all.within(0..offset).filter(|(at, it)| it.key == Some(key) && group.wants(*at));
+            for (earlier, _) in earlier {
+                let is_mixed = self.has_changed_rule && holder(earlier).is_some();
+                assert!(holder(earlier) == holder(offset) || is_mixed, "{offset} passes {earlier}");
+            }
+        }
     }
 
     fn end_lease(&mut self, group: GroupName) {
@@ -136,7 +185,7 @@ impl Story {
         let (address, time, any) = (self.address.clone(), self.state.time, self.draw(u64::MAX));
         let letters = self.state.queues.get(&address.dead_letter().unwrap());
         let letters = letters.into_iter().flat_map(|it| it.messages.iter()).map(|it| Offset(it.0));
-        let message = self.queue().messages.values().nth(any as usize % 20);
+        let message = self.queue().messages.values().nth(any as usize % 20).map(Cow::into_owned);
         match ((any >> 32) % 16, message) {
             (0, _) => {
                 let start = Start::Time(WallTime(time.0 - any % 400));
@@ -145,6 +194,13 @@ impl Story {
             (1..=2, _) if self.queue().order == Order::None => {
                 let mut controls = VersionedControls { version: self.draws, ..Default::default() };
                 controls.controls.key_limit = any as u32 % 3;
+                Event::GroupControlled { address, group, revision: 1, controls }
+            }
+            (1, _) if self.state.has_jobs => {
+                let mut controls = VersionedControls { version: self.draws, ..Default::default() };
+                let ignored = if self.seed % 2 == 0 { Controls::KEYS_IGNORED } else { 9 };
+                controls.controls.key_limit = [0, 2, 9, ignored][any as usize % 4];
+                self.has_changed_rule |= self.seed % 2 == 0 || self.queue().order == Order::Key;
                 Event::GroupControlled { address, group, revision: 1, controls }
             }
             (3..=5, _) => Event::Redriven { address, to_group: None, offsets: letters.collect() },
@@ -199,12 +255,14 @@ impl Story {
     }
 }
 
+const SEEDS: u64 = 72;
 const ORDERS: [Order; 3] = [Order::Total, Order::Key, Order::None];
 
 #[test]
 fn bounds_hold_leave_no_message_behind_and_do_not_depend_on_chunks_or_restarts() {
     let mut reached = BTreeSet::new();
-    for seed in 0..36 {
+    // From 36 on with data format 4.
+    for seed in 0..SEEDS {
         let bounds = Bounds {
             active_max: [2, 3, 1000][seed as usize / 3 % 3],
             group_bytes_max: [0, 6, 1000, 1000][seed as usize % 4] * GROUP_ENTRY_MEMORY_BYTES,

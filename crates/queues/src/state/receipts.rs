@@ -17,7 +17,7 @@ use crate::{
     clock::deadline,
     event::Event,
     fact::{Fact, Lessee},
-    group::{bounds::Bounds, line::Rule},
+    group::{bounds::Bounds, key_rule::KeyRule, line::Rule, runs::Runs},
     lease::{Lease, ReceiptUse, Returned, Take, Tenure},
     outcome::Outcome,
     payload::NOWHERE,
@@ -42,7 +42,9 @@ impl State {
         }
         if offsets.is_empty() || self.bugs.has(Bug::RepeatedPullTakesMore) {
             let Take { pull, gateway, messages_max, bytes_max, lease, batches_keys } = *take;
-            let rule = Rule { batches_keys, ..rule };
+            let runs =
+                if group.keys == KeyRule::RunsInOrder { Runs::OF_FREE_KEYS } else { Runs::NONE };
+            let rule = Rule { batches_keys, runs, ..rule };
             let tenure = Tenure::Pulled {
                 pull,
                 gateway,

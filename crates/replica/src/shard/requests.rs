@@ -153,6 +153,11 @@ impl Requests<'_> {
         self.delivery.credit_arrived(subscriber);
     }
 
+    /// Notes how many messages of one key `subscriber` wants to hold.
+    pub fn limit_runs(&mut self, subscriber: SubscriberId, per_key: u32) {
+        self.delivery.limit_runs(subscriber, per_key);
+    }
+
     /// Offers its ready messages to the credit of `subscriber`, before a flush lets the shards
     /// compete for it. Returns whether the subscription gets any.
     pub fn plan_for(&mut self, now: Now, subscriber: SubscriberId, credits: &mut Credits) -> bool {

@@ -105,9 +105,10 @@ impl ReplicaState {
         let Some(Entry { format, time, commands }) = entry else { return };
         if self.format < FOURTH && *format >= FOURTH {
             self.catalog.convert_wait_limits();
+            self.catalog.convert_key_rules();
+            self.data.enter_format_4();
         }
         self.format = self.format.max(*format);
-        self.data.has_jobs = self.format >= FOURTH;
         let facts = &mut Vec::new();
         for command in commands {
             let mut changes = Vec::new();
@@ -268,7 +269,8 @@ impl ReplicaState {
     /// Decodes a state from [`ReplicaState::to_bytes`].
     pub fn read(bytes: &[u8], bugs: Bugs) -> Result<Self, DecodeError> {
         let r = &mut Reader::new(Bytes::copy_from_slice(bytes));
-        let (head, data) = (Self::read_head(r.u8()?, r)?, State::read(r, bugs)?);
+        let head = Self::read_head(r.u8()?, r)?;
+        let data = State::read(r, head.format, bugs)?;
         Self { data, ..head }.extended(r.peek())
     }
 
@@ -280,7 +282,7 @@ impl ReplicaState {
     ) -> Result<Self, Unusable> {
         let r = &mut Reader::new(Bytes::copy_from_slice(bytes));
         let head = r.u8().and_then(|it| Self::read_head(it, r)).map_err(|_| Unusable::Malformed)?;
-        match State::read_logged(r, read, bugs) {
+        match State::read_logged(r, head.format, read, bugs) {
             Ok(data) => Self { data, ..head }.extended(r.peek()).map_err(|_| Unusable::Malformed),
             Err(Some(place)) => Err(Unusable::ChunkLost(place, head.membership)),
             Err(None) => Err(Unusable::Malformed),
@@ -322,7 +324,7 @@ impl Decoder {
     pub fn finish(self, bugs: Bugs) -> Result<ReplicaState, DecodeError> {
         let r = &mut Reader::new(self.rest.freeze());
         let head = ReplicaState::read_head(self.format.unwrap_or_default(), r)?;
-        let data = self.chunks.read_state(r, bugs)?;
+        let data = self.chunks.read_state(r, head.format, bugs)?;
         ReplicaState { data, ..head }.extended(r.peek())
     }
 }

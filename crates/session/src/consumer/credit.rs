@@ -163,6 +163,7 @@ impl Consumer {
         ids: Range<DeliveryId>,
     ) -> Option<(Range<DeliveryId>, Message)> {
         let (ids, message) = self.held.take_first(ids)?;
+        self.keyed.forget(ids.clone());
         let count = count_of(&ids);
         self.untaken -= u32::from(message.is_untaken) * count as u32;
         if message.is_credited_early {

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use swarmmq_protocol::{
-    frame::{Deliver, DeliverItem, LeaseLost, SettleAction},
+    frame::{Deliver, DeliverItem, LeaseLost},
     id::Attempt,
     range_map::{Key, count_of},
     time::Instant,
@@ -75,12 +75,19 @@ impl Consumer {
             start_within: item.start_within,
         };
         self.held.insert(id.span(count), message);
+        let DeliverItem { start_within, orders_keys, .. } = item;
+        let delivery =
+            Delivery { id, attempt, failures, start_within, orders_keys, reason, sealed: batch };
         if goes_back {
             self.to_settle.push_back(id.span(count));
         } else {
             self.untaken += count as u32;
-            let (start_within, sealed) = (item.start_within, batch);
-            self.ready.push_back(Delivery { id, attempt, failures, start_within, reason, sealed });
+        }
+        match (goes_back, orders_keys) {
+            (true, true) => self.note_returning(&delivery),
+            (true, false) => {}
+            (false, true) => self.sort_by_key(delivery),
+            (false, false) => self.ready.push_back(delivery),
         }
     }
 
@@ -96,14 +103,10 @@ impl Consumer {
         let Stage::Settling { action, is_in_flight: true, .. } = message.stage else {
             return false;
         };
-        let gives_back = matches!(
-            action,
-            SettleAction::Nack { .. } | SettleAction::Release | SettleAction::Defer { .. }
-        );
-        if gives_back {
+        if action.gives_back() {
             self.overtake_settlement(id);
         }
-        gives_back
+        action.gives_back()
     }
 
     /// From now on a message that a lost consumer had worked on is handed out alone: when the
@@ -164,6 +167,7 @@ impl Consumer {
             match self.held.get(&id).filter(|message| message.attempt == item.attempt) {
                 Some(message) if message.stage.is_under_way() => {
                     self.overtake_settlement(id);
+                    self.return_followers(id.span(1));
                     self.forget(id.span(1));
                 }
                 Some(_) => self.lose_leases(id.span(1)),
@@ -174,6 +178,7 @@ impl Consumer {
 
     /// Handles the loss of the leases that it has among `all`.
     pub(super) fn lose_leases(&mut self, all: Range<DeliveryId>) {
+        self.return_followers(all.clone());
         while let Some((ids, message)) = self.forget(all.clone()) {
             match message.stage {
                 Stage::Buffered => self.withdraw(&ids),
@@ -189,7 +194,7 @@ impl Consumer {
     }
 
     /// Takes these messages out of those that wait for the application.
-    fn withdraw(&mut self, ids: &Range<DeliveryId>) {
+    pub(super) fn withdraw(&mut self, ids: &Range<DeliveryId>) {
         let overlaps = |it: &Delivery| it.id < ids.end && ids.start < it.handout().ids().end;
         while let Some(at) = self.ready.iter().position(overlaps) {
             let delivery = &mut self.ready[at];

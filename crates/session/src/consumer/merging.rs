@@ -201,6 +201,7 @@ impl MergedConsumer {
         self.unpumped.extend(due.map(|(_, number)| number));
         while let Some(number) = self.unpumped.pop_first() {
             let Some(member) = self.all.get_mut(&number) else { continue };
+            member.consumer.merged_run = self.demand.as_ref().map(Demand::run);
             member.consumer.pump(now, out);
             self.uncounted.insert(number);
             self.unvisited.insert(number);

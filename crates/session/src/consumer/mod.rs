@@ -13,6 +13,7 @@ mod credit;
 mod credit_line;
 mod deliveries;
 mod demand;
+mod keys;
 mod leases;
 mod merging;
 mod prefetch;
@@ -42,7 +43,7 @@ use swarmmq_protocol::{
 };
 
 pub use self::merging::{MergedConsumer, MergedHandout};
-use self::{demand::Demand, surplus::Returning};
+use self::{demand::Demand, keys::KeyedMessages, surplus::Returning};
 
 /// The consumer checks for leases to extend every lease duration divided by this.
 const EXTEND_CHECK_SHARE: u32 = 6;
@@ -160,6 +161,8 @@ pub struct Delivery {
     pub failures: u32,
     /// See [`DeliverItem::start_within`].
     pub start_within: Duration,
+    /// See [`DeliverItem::orders_keys`].
+    pub orders_keys: bool,
     /// Why it is a dead letter; empty if it is none.
     pub reason: String,
     /// The messages as their producer sealed them.
@@ -325,6 +328,7 @@ pub struct Consumer {
     may_receive: bool,
     held: RangeMap<DeliveryId, Message>,
     ready: VecDeque<Delivery>,
+    keyed: KeyedMessages,
     /// Messages to settle, in order.
     to_settle: VecDeque<Range<DeliveryId>>,
     /// Leases to extend, with their new durations. Zero only confirms one.
@@ -339,6 +343,8 @@ pub struct Consumer {
     demand: Demand,
     /// It is one of several, and their [`MergedConsumer`] decides on its credit.
     is_merged: bool,
+    /// The run of that one, at its latest step.
+    merged_run: Option<u32>,
     /// Short jobs that have ended, and that no [`Demand`] has counted.
     short_jobs: u32,
     returning: Option<Returning>,
@@ -405,6 +411,7 @@ impl Consumer {
             config,
             demand,
             is_merged: false,
+            merged_run: None,
             short_jobs: 0,
             returning: None,
             granted: 0,
@@ -420,6 +427,7 @@ impl Consumer {
             may_receive: false,
             held: RangeMap::default(),
             ready: VecDeque::new(),
+            keyed: KeyedMessages::default(),
             to_settle: VecDeque::new(),
             to_extend: Vec::new(),
             to_start: Vec::new(),
@@ -562,6 +570,7 @@ impl Consumer {
     /// also without a connection.
     pub fn release_all(&mut self) {
         self.ready.clear();
+        self.keyed.waiting.clear();
         self.held.update_all(|ids, message| {
             if matches!(message.stage, Stage::Buffered | Stage::WithApplication) {
                 message.stage = Stage::release();
@@ -616,6 +625,7 @@ impl Consumer {
                     frame::encode(&leave, request, out);
                     return;
                 }
+                self.limit_runs(now, out);
                 self.replenish(out);
             }
             _ => {}
@@ -631,6 +641,7 @@ impl Consumer {
             return;
         }
         self.state = SubscriptionState::Subscribing;
+        self.keyed.limit = None;
         if let Some(end) = self.window_end(now) {
             self.held.update_all(|_, message| _ = message.window_end.get_or_insert(end));
         }

@@ -38,6 +38,10 @@ impl Consumer {
                 _ => self.to_settle.push_back(its.clone()),
             }
             (ids.start, self.has_settled) = (its.end, true);
+            match action.gives_back() {
+                true => self.return_followers(its),
+                false => self.free_followers(its),
+            }
         }
         self.resolve(ids, ticket, SettleResult::LeaseLost);
     }
@@ -207,6 +211,9 @@ impl Consumer {
                         (true, true) => SettleResult::Unknown,
                         (true, false) => SettleResult::LeaseLost,
                     };
+                    if is_lost {
+                        self.return_followers(its.clone());
+                    }
                     self.forget(its.clone());
                     self.resolve(its, ticket, result);
                 }

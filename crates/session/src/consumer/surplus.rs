@@ -13,7 +13,7 @@ use swarmmq_protocol::{
     time::Instant,
 };
 
-use super::{Consumer, Message, Stage};
+use super::{Consumer, Delivery, Message, Stage};
 
 /// Time after which a run goes back that its worker has not begun.
 const RUN_TIME_MAX: Duration = Duration::from_millis(100);
@@ -43,24 +43,31 @@ impl Consumer {
         if let Some(returning) = self.returning {
             return Some(returning.until);
         }
-        if self.is_merged || !self.demand.takes_runs() || self.untaken <= self.wanted().0 {
-            return None;
-        }
-        self.returnable().map(|it| it.arrived_at + RUN_TIME_MAX).min()
+        // Followers leave slots empty, so they go back even if the worker holds no more than those.
+        let mut followers = self.keyed.waiting.keys().filter_map(|id| self.held.get(id));
+        let follower = followers.find(|it| !it.is_suspect);
+        let has_run = !self.is_merged && self.demand.takes_runs() && self.untaken > self.wanted().0;
+        let run = has_run.then(|| self.returnable()).into_iter().flatten();
+        run.chain(follower).map(|it| it.arrived_at + RUN_TIME_MAX).min()
     }
 
     /// Releases all that can go back.
     pub(super) fn give_back(&mut self, now: Instant) {
         let takes_runs = self.demand.takes_runs();
-        self.ready.retain(|it| self.held.get(&it.id).is_some_and(|held| held.is_suspect));
+        let stays = |it: &Delivery| self.held.get(&it.id).is_some_and(|held| held.is_suspect);
+        self.ready.retain(stays);
+        self.keyed.waiting.retain(|_, it| stays(it));
+        let mut released = Vec::new();
         self.held.update_all(|ids, message| {
             if message.can_go_back(takes_runs) {
                 self.untaken -= count_of(&ids) as u32;
                 message.is_untaken = false;
                 message.stage = Stage::release();
-                self.to_settle.push_back(ids);
+                released.push(ids);
             }
         });
+        self.to_settle.extend(released.iter().cloned());
+        released.into_iter().for_each(|ids| self.return_followers(ids));
         if self.can_withdraw() {
             let until = now + RELEASE_TIME_MAX;
             self.returning.get_or_insert(Returning { until, has_withdrawn: false });

@@ -94,6 +94,10 @@ impl<'a> Case<'a> {
         (!is_redriven).then(|| self.accepted_as[&delivered.id])
     }
 
+    fn key_of(&self, delivered: &Delivered) -> Option<u64> {
+        self.history.sent.get(&delivered.id)?.key
+    }
+
     /// Messages that count as the same as `id` because of their deduplication key, itself included.
     fn same_as(&self, id: &MessageId) -> &[MessageId] {
         same_key(self.history, id).and_then(|key| self.same.get(&key)).map_or(&[], Vec::as_slice)

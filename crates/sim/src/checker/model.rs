@@ -615,6 +615,9 @@ fn settings_of(plan: &Plan, PlannedAddress { order, settings, .. }: &PlannedAddr
         frees_names: settings.dedup_window == Some(Duration::ZERO),
         max_age: settings.max_age.map(|age| (age - CLOCK_ERROR, age + late)),
         dead_letters_expired: settings.dead_letters_expired == Some(true),
+        has_runs: *order == order::Order::Total
+            || *order == order::Order::Key
+                && plan.mix.as_ref().is_some_and(|it| it.has(Verb::Control)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks the order that each address promises. With `total`, first deliveries to one consumer
-//! follow the log. With `key`, a group holds one message of a key at a time, and receives them in
-//! the order of the log.
+//! follow the log: those of each key, and those without one. With `key`, a group holds one message
+//! of a key at a time, and receives them in the order of the log.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,11 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
         if group.dead || delivered.late {
             continue;
         }
+        let key = case.key_of(delivered);
         match case.plan.addresses[group.address].order {
             Order::Total if delivered.attempt == Attempt(1) => {
                 let last = last_first
-                    .entry((delivered.group, delivered.consumer, delivered.shard))
+                    .entry((delivered.group, delivered.consumer, delivered.shard, key))
                     .or_default();
                 let position = case.position(delivered).expect("it is a first delivery").0;
                 if position < *last {
@@ -34,7 +35,7 @@ pub(super) fn check(case: &Case<'_>) -> Vec<String> {
                 *last = position.max(*last);
             }
             Order::Key => {
-                if let Some(key) = case.history.sent.get(&delivered.id).and_then(|sent| sent.key) {
+                if let Some(key) = key {
                     of_key.entry((delivered.group, key)).or_default().push(delivered);
                 }
             }
@@ -92,10 +93,14 @@ mod tests {
     use crate::history::Settlement;
 
     #[test]
-    fn total_order_is_checked_per_consumer_and_order_none_is_not_checked() {
+    fn total_order_is_checked_per_consumer_and_key_and_order_none_is_not_checked() {
         let mut history = good(0);
         history.delivered.swap(0, 1);
         assert_eq!(violated(&history), ["order"]);
+        let mut of_two_keys = good(0);
+        of_two_keys.delivered.swap(0, 1);
+        of_two_keys.sent.values_mut().next().unwrap().key = Some(2);
+        assert_eq!(violated(&of_two_keys), [""; 0]);
         history.delivered[1].consumer = 2;
         assert_eq!(violated(&history), [""; 0]);
         let mut history = good(2);

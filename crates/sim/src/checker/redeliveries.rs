@@ -53,7 +53,8 @@ fn check_attempts(lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>
     }
 }
 
-/// Checks messages that returned together and went to one consumer in the same term.
+/// Checks messages that returned together and went to one consumer in the same term. One that
+/// waits for its key lets those of other keys pass.
 fn check_order(case: &Case<'_>, lost: &Lost, delivered: &Deliveries<'_>, out: &mut Vec<String>) {
     // A message that returned earlier did so through its own expired lease.
     let together = lost.at + RECLAIM_WINDOW.as_nanos() as u64 - 100 * MILLISECOND;
@@ -68,9 +69,9 @@ fn check_order(case: &Case<'_>, lost: &Lost, delivered: &Deliveries<'_>, out: &m
         returned.extend(next.and_then(|next| Some((case.position(next)?, *next))));
     }
     returned.sort_by_key(|(position, _)| *position);
-    let mut last: BTreeMap<u64, &Delivered> = BTreeMap::new();
+    let mut last: BTreeMap<(u64, Option<u64>), &Delivered> = BTreeMap::new();
     for (_, next) in returned {
-        if let Some(before) = last.insert(next.consumer, next)
+        if let Some(before) = last.insert((next.consumer, case.key_of(next)), next)
             && before.step > next.step
         {
             out.push(format!(

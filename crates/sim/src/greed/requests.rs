@@ -19,7 +19,7 @@ use swarmmq_protocol::{
     envelope::{Head, RowHeader, samples},
     frame::{
         Begun, CloseLane, Credit, FRAME_HEADER_BYTES, FrameKind, Held, LeaseReceipt, OpenLane,
-        Peek, Publish, Pull, Settle, SettleItem, SettleReceipt, Skip, StartAt, Subscribe,
+        Peek, Publish, Pull, RunLimit, Settle, SettleItem, SettleReceipt, Skip, StartAt, Subscribe,
         Unsubscribe, Withdraw,
     },
     id::{
@@ -289,6 +289,7 @@ impl Requests {
                 Frame::Credit(Credit { subscription: *id as u32, messages, bytes: 1 << 40 })
             }
             "Withdraw" => Frame::Withdraw(Withdraw { subscription: *id as u32 }),
+            "RunLimit" => Frame::RunLimit(RunLimit { subscription: *id as u32, per_key: u32::MAX }),
             "Begun" => {
                 let (subscription, items) = self.leases(subject);
                 Frame::Begun(Begun { subscription, items })

@@ -490,6 +490,7 @@ fn breaks_a_promise(bug: Bug) -> bool {
             | Bug::ServeRetriesFirst
             | Bug::ForgetTurnsAtElection
             | Bug::ExceedKeyLimit
+            | Bug::OvertakeFailedKey
             | Bug::FillBucketAtElection
             | Bug::GrantEveryStart
             | Bug::ForgetDeparturesAtElection

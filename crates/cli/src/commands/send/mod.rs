@@ -51,8 +51,8 @@ pub(crate) struct SendArgs {
     /// Send the whole file as one message; may be repeated, `-` is standard input
     #[arg(long = "file", value_name = "FILE", conflicts_with_all = ["body", "count"])]
     files: Vec<PathBuf>,
-    /// Key of the message, e.g. a customer number; addresses with order `key` keep the order of
-    /// each key
+    /// Key of the message, e.g. a customer number; the orders `total` and `key` keep the order
+    /// of each key
     #[arg(long)]
     key: Option<String>,
     /// Header, encrypted together with the message; may be repeated

@@ -5,19 +5,19 @@ use std::{collections::BTreeSet, time::Duration};
 use swarmmq_admin::format::FOURTH;
 use swarmmq_protocol::{
     error::Code,
-    frame::{Credit, Deliver, DeliverItem, Held, LeaseLost, Withdraw},
-    id::{Attempt, ConsumerId, NodeId, Offset, ShardId, Term},
+    frame::{Credit, Deliver, DeliverItem, Held, LeaseLost, RunLimit, Withdraw},
+    id::{Attempt, ConsumerId, KeyHash, NodeId, Offset, ShardId, Term},
     limits::{BATCH_MESSAGES_MAX, CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX},
     range_map::Key,
     time::Instant,
 };
 use swarmmq_replica::shard::{delivery::SubscriberId, set::ShardIndex};
 
-use super::{Allowance, Opening, Parked, Subscriber};
+use super::{Allowance, Feed, Opening, Parked, Subscriber};
 use crate::{
     clients::Clients,
     context::{Context, timers::Timer},
-    messages::{io::ConnectionId, request::ShardRequest},
+    messages::{io::ConnectionId, purpose::Purpose, request::ShardRequest},
 };
 
 /// Size of a deliver frame in bytes after which a new one begins.
@@ -89,12 +89,35 @@ impl Clients {
         }
     }
 
+    /// Tells the leaders how many messages of one key the consumer wants to hold.
+    pub(crate) fn limit_runs(
+        &mut self,
+        cx: &mut Context,
+        connection: ConnectionId,
+        frame: RunLimit,
+    ) {
+        let RunLimit { subscription, per_key } = frame;
+        let id = self.subscription(connection, subscription);
+        let Some(id) = id.filter(|_| cx.shards.catalog().members.format >= FOURTH) else { return };
+        let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
+        if subscriber.per_key.replace(per_key) == Some(per_key) {
+            return;
+        }
+        for (index, feed) in &subscriber.feeds {
+            if let Some((node, _)) = feed.from {
+                let limit = ShardRequest::LimitRuns { subscriber: id.0, per_key };
+                cx.actions.notify(node, *index, limit);
+            }
+        }
+    }
+
     fn unpark(&mut self, cx: &mut Context, id: SubscriberId) {
         let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
         let mut ready = Vec::new();
         while subscriber.capacity.messages > 0
             && subscriber.capacity.bytes > 0
-            && let Some(Parked { item, since, .. }) = subscriber.parked.pop_front()
+            && let Some(Parked { item, since, .. }) =
+                subscriber.parked.pop_front_if(|it| !it.is_void)
         {
             subscriber.capacity.messages -= 1;
             subscriber.capacity.bytes -= item.batch.bytes().len() as i64;
@@ -102,7 +125,7 @@ impl Clients {
             let lease = item.lease.saturating_sub(cx.now.monotonic.since(since));
             ready.push(DeliverItem { lease, ..item });
         }
-        self.write_deliveries(id, &ready);
+        self.write_deliveries(id, ready);
     }
 
     /// Returns messages that have waited too long for their consumer's credit. Each of several
@@ -115,16 +138,18 @@ impl Clients {
             // Later messages of a shard go back with a late one, or they would overtake it.
             let mut late = BTreeSet::new();
             for parked in std::mem::take(&mut subscriber.parked) {
-                if cx.now.monotonic.since(parked.since) >= parked.time_max() {
+                if !parked.is_void && cx.now.monotonic.since(parked.since) >= parked.time_max() {
                     late.insert(parked.index);
                 }
-                let is_late = late.contains(&parked.index);
+                let is_late = parked.is_void || late.contains(&parked.index);
                 // A join request that is under way has just told the new leader that the consumer
                 // holds this message. The message goes back to that leader once it delivers.
                 let feed =
                     subscriber.feeds.get(&parked.index).filter(|feed| is_late && !feed.joining);
                 let Some((node, term)) = feed.and_then(|feed| feed.from) else {
-                    let pause = cx.now.monotonic + parked.time_max().min(PARKED_CHECK_PAUSE);
+                    let spacing = Some(parked.time_max()).filter(|it| !it.is_zero());
+                    let pause = spacing.map_or(PARKED_CHECK_PAUSE, |it| it.min(PARKED_CHECK_PAUSE));
+                    let pause = cx.now.monotonic + pause;
                     let until = (parked.since + parked.time_max()).max(pause);
                     next = Some(next.map_or(until, |next| next.min(until)));
                     subscriber.parked.push_back(parked);
@@ -133,12 +158,40 @@ impl Clients {
                 subscriber
                     .forget_held((parked.index, parked.item.offset.0).span(1), parked.item.attempt);
                 subscriber.owe(node);
-                back.push((*id, node, parked.index, vec![parked.release(term)]));
+                let (key, DeliverItem { offset, attempt, .. }) =
+                    (parked.ordered_key(), &parked.item);
+                let feed = subscriber.feeds.get_mut(&parked.index).expect("it was found above");
+                feed.returning.extend(key.map(|key| (key, *offset, *attempt)));
+                back.push((*id, node, parked.index, parked.release(term), key.is_some()));
             }
         }
         cx.timers.set(Timer::Parked, next);
-        for (id, node, index, items) in back {
-            cx.actions.notify(node, index, ShardRequest::Settle { subscriber: id.0, items });
+        for (subscriber, node, shard, item, is_awaited) in back {
+            let lease = (item.offset, item.attempt);
+            let request = ShardRequest::Settle { subscriber: subscriber.0, items: vec![item] };
+            if is_awaited {
+                cx.actions.request(
+                    shard,
+                    request,
+                    Purpose::ReturnParked { subscriber, shard, lease },
+                );
+            } else {
+                cx.actions.notify(node, shard, request);
+            }
+            // Messages of other shards may have waited behind it.
+            self.unpark(cx, subscriber);
+        }
+    }
+
+    /// The leader has responded to the return of a parked message, behind all its followers.
+    pub(crate) fn parked_returned(
+        &mut self,
+        id: SubscriberId,
+        index: ShardIndex,
+        lease: (Offset, Attempt),
+    ) {
+        if let Some(feed) = self.subscribers.get_mut(&id).and_then(|it| it.feeds.get_mut(&index)) {
+            feed.returning.retain(|(_, offset, attempt)| (*offset, *attempt) != lease);
         }
     }
 
@@ -199,14 +252,19 @@ impl Clients {
                 |offset: Offset| deliveries.iter().any(|it| it.offsets().contains(&offset.0));
             lost.retain(|(of, offset)| *of != shard || !is_here(*offset));
         }
-        if subscriber.parked.is_empty() && subscriber.capacity.messages >= count {
+        let feed = subscriber.feeds.get_mut(&index).expect("it is fed");
+        if subscriber.parked.is_empty()
+            && subscriber.capacity.messages >= count
+            && feed.returning.is_empty()
+        {
             subscriber.capacity.messages -= count;
             subscriber.capacity.bytes -= bytes;
-            self.write_deliveries(id, &deliveries);
+            self.write_deliveries(id, deliveries);
         } else {
             let since = cx.now.monotonic;
             let singles = deliveries.iter().flat_map(DeliverItem::singles);
-            let parked = singles.map(|item| Parked { index, item, since });
+            let parked =
+                singles.map(|item| feed.park(Parked { index, item, since, is_void: false }));
             subscriber.parked.extend(
                 parked.inspect(|it| cx.timers.set_by(Timer::Parked, since + it.time_max())),
             );
@@ -225,12 +283,13 @@ impl Clients {
         }
     }
 
-    fn write_deliveries(&mut self, id: SubscriberId, items: &[DeliverItem]) {
+    fn write_deliveries(&mut self, id: SubscriberId, mut items: Vec<DeliverItem>) {
         let subscriber = &self.subscribers[&id];
         let connection = self.connections.get_mut(&subscriber.connection);
         let Some(connection) = connection.filter(|_| !items.is_empty()) else { return };
         self.unflushed.insert(subscriber.connection);
-        Deliver::encode_all(subscriber.number, items, DELIVER_FRAME_BYTES, &mut connection.out);
+        items.iter_mut().for_each(|item| item.orders_keys &= connection.knows_key_runs);
+        Deliver::encode_all(subscriber.number, &items, DELIVER_FRAME_BYTES, &mut connection.out);
     }
 
     /// Handles a leader's report that leases of a consumer of this node have expired. Only the
@@ -238,7 +297,7 @@ impl Clients {
     /// have a fresh lease or are about to get one.
     pub(crate) fn leases_expired(
         &mut self,
-        cx: &Context,
+        cx: &mut Context,
         id: SubscriberId,
         index: ShardIndex,
         from: (NodeId, Term),
@@ -260,9 +319,39 @@ impl Clients {
                 revoked.push(Held { shard, offset: *offset, attempt: *attempt });
             }
         }
+        subscriber.void_parked(cx, index);
         let (connection, subscription) = (subscriber.connection, subscriber.number);
         for items in revoked.chunks(BATCH_MESSAGES_MAX) {
             self.send(connection, 0, &LeaseLost { subscription, items: items.to_vec() });
         }
+    }
+}
+
+impl Subscriber {
+    /// Lets the parked messages of a shard go back that can follow one whose lease has ended.
+    pub(super) fn void_parked(&mut self, cx: &mut Context, index: ShardIndex) {
+        let of_shard = self.parked.iter_mut().filter(|it| it.index == index);
+        for parked in of_shard.filter(|it| it.ordered_key().is_some()) {
+            parked.is_void = true;
+            cx.timers.set_by(Timer::Parked, cx.now.monotonic);
+        }
+    }
+}
+
+impl Feed {
+    /// Marks a message that has just arrived as void if it follows one that is going back.
+    fn park(&mut self, parked: Parked) -> Parked {
+        let Some(own) = parked.ordered_key() else { return parked };
+        // Its next lease can arrive before the confirmation of its return.
+        self.returning.retain(|(_, offset, _)| *offset != parked.item.offset);
+        let precedes =
+            |(key, offset, _): &(_, Offset, _)| *key == own && *offset < parked.item.offset;
+        Parked { is_void: self.returning.iter().any(precedes), ..parked }
+    }
+}
+
+impl Parked {
+    fn ordered_key(&self) -> Option<KeyHash> {
+        self.item.batch.rows().next().filter(|_| self.item.orders_keys)?.key_hash()
     }
 }

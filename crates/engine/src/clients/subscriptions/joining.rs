@@ -132,6 +132,7 @@ impl Clients {
                 bytes: i64::try_from(frame.credit_bytes).unwrap_or(i64::MAX),
             },
             has_withdrawn: false,
+            per_key: None,
             shares: BTreeMap::new(),
             owed: VecDeque::new(),
             awaited: None,
@@ -303,6 +304,12 @@ impl Clients {
         subscriber.shares.entry(from.0).or_default();
         let revoked = subscriber.revoke(index, shard, lost);
         let begun = subscriber.begun_in(index);
+        if let Some(per_key) = subscriber.per_key {
+            cx.actions.notify(from.0, index, ShardRequest::LimitRuns { subscriber: id.0, per_key });
+        }
+        if !lost.is_empty() {
+            subscriber.void_parked(cx, index);
+        }
         let is_complete = subscriber.is_complete();
         match &mut subscriber.opening {
             Some(Opening { lost: all, .. }) => {

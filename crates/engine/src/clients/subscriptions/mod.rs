@@ -19,7 +19,7 @@ use std::{
 use swarmmq_catalog::expiry::Expiring;
 use swarmmq_protocol::{
     frame::{DeliverItem, Held, SettleAction, SettleItem},
-    id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
+    id::{Address, Attempt, ConsumerId, GroupName, KeyHash, NodeId, Offset, ShardId, Term},
     range_map::{Key, RangeMap, count_of, keys_of},
     time::{Instant, WallTime},
 };
@@ -62,6 +62,8 @@ struct Feed {
     /// The shard has committed an entry since the client subscribed. So its leader knows every
     /// lease that the client can hold.
     is_leader_confirmed: bool,
+    /// Parked messages with ordered keys whose return is not confirmed. Their followers go back too.
+    returning: Vec<(KeyHash, Offset, Attempt)>,
 }
 
 /// Credit of one leader, as last granted to it.
@@ -78,6 +80,8 @@ struct Parked {
     /// Of a single message.
     item: DeliverItem,
     since: Instant,
+    /// It can follow a message of its key that has gone back, so it must not reach the consumer.
+    is_void: bool,
 }
 
 /// A message that was sent to a client and is not settled.
@@ -152,6 +156,8 @@ pub(crate) struct Subscriber {
     /// The client has taken its message credit back. What is left of that only lets the messages
     /// pass that are on their way: parked, they would overtake those that the client gives back.
     has_withdrawn: bool,
+    /// The latest [`RunLimit`](swarmmq_protocol::frame::RunLimit) of the client.
+    per_key: Option<u32>,
     shares: BTreeMap<NodeId, Allowance>,
     /// Leaders whose messages went back unprocessed. They have the next turns, or else the nearest
     /// leader would win every race for scarce credit (promise P3).
@@ -189,6 +195,8 @@ pub(crate) struct PendingFrame {
     items: Vec<(Places, Attempt, bool)>,
     outcomes: SettleOutcomes,
     outstanding: usize,
+    /// The shards to which it gives messages back.
+    returns_to: BTreeSet<ShardIndex>,
 }
 
 impl Subscriber {
@@ -369,6 +377,9 @@ impl Subscriber {
 impl Parked {
     /// Time after which it goes back to its leader.
     fn time_max(&self) -> Duration {
+        if self.is_void {
+            return Duration::ZERO;
+        }
         Some(self.item.start_within).filter(|it| !it.is_zero()).unwrap_or(PARKED_TIME_MAX)
     }
 

@@ -1,6 +1,9 @@
 //! Forwards what a consumer begins and settles to the leaders, and collects their responses.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use swarmmq_protocol::{
     error::{Code, Outcome},
@@ -36,10 +39,12 @@ impl Clients {
             self.subscribers.get_mut(&id).expect("a connection's subscriptions are known");
         let (mut items, mut positions) = (Vec::with_capacity(frame.items.len()), 0_u64..0);
         let mut lists: BTreeMap<ShardIndex, (Vec<SettleItem>, Vec<Range<u64>>)> = BTreeMap::new();
+        let mut returns_to = BTreeSet::new();
         for item in &frame.items {
             // No subscription is fed by the cluster's own shard.
             let index = cx.shards.find(item.shard).unwrap_or(cx.shards.cluster());
             let ends = !matches!(item.action, SettleAction::Extend { .. } | SettleAction::Start);
+            returns_to.extend(item.action.gives_back().then_some(index));
             let mut keys = (index, item.offset.0).span(item.count.into());
             items.push((keys.clone(), item.attempt, ends));
             while !keys.is_empty() {
@@ -71,18 +76,26 @@ impl Clients {
             }
         }
         let (settlement, outstanding) = (cx.numbers.next(), lists.len());
-        let pending = PendingFrame { request: open, subscriber: id, items, outcomes, outstanding };
+        let pending = PendingFrame {
+            request: open,
+            subscriber: id,
+            items,
+            outcomes,
+            outstanding,
+            returns_to,
+        };
         self.settlements.insert(settlement, pending);
         for (index, (items, positions)) in lists {
             let shard_request = ShardRequest::Settle { subscriber: id.0, items };
             cx.actions.request(index, shard_request, Purpose::Settle { settlement, positions });
         }
-        self.finish_settle(settlement);
+        self.finish_settle(cx, settlement);
     }
 
     /// A leader has responded for the messages at these `positions` of a settle frame.
     pub(crate) fn settled(
         &mut self,
+        cx: &mut Context,
         settlement: u64,
         positions: &[Range<u64>],
         response: &Response,
@@ -102,16 +115,17 @@ impl Clients {
             pending.outcomes.set(positions, outcome, code.number());
         }
         pending.outstanding -= 1;
-        self.finish_settle(settlement);
+        self.finish_settle(cx, settlement);
     }
 
-    fn finish_settle(&mut self, settlement: u64) {
+    fn finish_settle(&mut self, cx: &mut Context, settlement: u64) {
         if self.settlements.get(&settlement).is_none_or(|pending| pending.outstanding > 0) {
             return;
         }
         let done = self.settlements.remove(&settlement).expect("looked at above");
         let runs = done.outcomes.runs();
         if let Some(subscriber) = self.subscribers.get_mut(&done.subscriber) {
+            done.returns_to.iter().for_each(|index| subscriber.void_parked(cx, *index));
             let mut runs = SettledRuns::new(&runs);
             for (mut keys, attempt, ends) in done.items {
                 while let Some((some, run)) = runs.take(&mut keys) {

@@ -8,7 +8,7 @@
 use std::{collections::VecDeque, ops::Range};
 
 use swarmmq_protocol::{id::Offset, order::Order, range_map::count_of, time::Instant};
-use swarmmq_queues::lease::Holder;
+use swarmmq_queues::{event::Event, lease::Holder};
 
 use super::{
     StepContext, SubscriberId,
@@ -21,7 +21,7 @@ use crate::shard::credit::{Credits, Refund};
 /// Most messages in one turn of a consumer that is not alone.
 const SHARE_MAX: usize = 128;
 /// Most messages in the uncommitted checkouts of a group that leases them one by one: they have
-/// order `key`, or have come back. So many take every replica some 5 ms, beside a backlog of
+/// keys in order, or have come back. So many take every replica some 5 ms, beside a backlog of
 /// millions.
 const SINGLES_PENDING_MAX: u32 = 1024;
 /// Most messages in the uncommitted checkouts of a queue that leases runs, in even parts for its
@@ -40,6 +40,18 @@ pub(super) struct PendingCheckout {
     of_ready: u32,
     /// What the rate has paid, if it is for one message.
     payment: Option<Payment>,
+    /// How many of its messages are meant to follow others of their keys.
+    pub(super) followers: u32,
+    /// Most sealed bytes that it may lease.
+    pub(super) bytes_max: u32,
+}
+
+impl PendingCheckout {
+    /// One that holds no credit yet.
+    pub(super) fn empty(subscriber: SubscriberId) -> Self {
+        let held = Refund { subscriber, messages: 0, bytes: 0 };
+        Self { held, of_ready: 0, payment: None, followers: 0, bytes_max: u32::MAX }
+    }
 }
 
 impl GroupDelivery {
@@ -51,7 +63,8 @@ impl GroupDelivery {
     /// Number of messages that new checkouts may have. The commit of one lets the group plan again.
     fn allowance(&self, round: &StepContext<'_>) -> u32 {
         let has_retries = round.group.retries.len() > SINGLES_PENDING_MAX as usize;
-        let has_singles = round.queue.order == Order::Key || has_retries;
+        let has_singles =
+            round.queue.order == Order::Key || round.group.has_busy_key() || has_retries;
         let part = if has_singles { 0 } else { RUNS_PENDING_MAX / round.queue.groups.len() as u32 };
         let max = part.max(SINGLES_PENDING_MAX);
         let pending = self.pending.iter().map(|pending| pending.held.messages);
@@ -69,9 +82,11 @@ impl GroupDelivery {
         &mut self,
         round: &StepContext<'_>,
         credits: &mut Credits,
-    ) -> (Vec<(Holder, u32)>, bool) {
+    ) -> (Vec<(Holder, Event)>, bool) {
+        let followers_max = self.followers_max(round);
+        self.has_followers = followers_max > 0;
         let (allowance, spacing) = (self.allowance(round), round.spacing());
-        let StepContext { now, time, queue, group, members, .. } = *round;
+        let StepContext { now, time, queue, group, .. } = *round;
         let pause_end = group.next_pause_end(time).filter(|_| !self.rotation.is_empty());
         self.retry_at = pause_end.map(|end| now.monotonic + end.since(time));
         // Messages of a lost consumer come back before newer ones are delivered.
@@ -91,7 +106,13 @@ impl GroupDelivery {
         let mut expected = std::mem::take(&mut self.expected);
         // Such a message can turn out to be a duplicate, and the bucket would have paid for it.
         expected.retain(|_| spacing.is_none());
-        let (planned, has_more) = self.divide(round, credits, &expected, allowance);
+        let (mut planned, mut has_more) = self.divide(round, credits, &expected, allowance);
+        if !has_more && followers_max > 0 {
+            let total_max = allowance.min(followers_max.saturating_add(expected.len() as u32));
+            self.add_followers(round, credits, &mut planned, total_max);
+            // Followers may wait for the rate.
+            has_more = spacing.is_some() && allowance == 0;
+        }
         expected.clear();
         self.expected = expected;
         let count = planned.iter().map(|it| it.held.messages).sum();
@@ -101,9 +122,23 @@ impl GroupDelivery {
             self.retry_by(at);
         }
         self.pending.extend(planned.iter().map(|it| PendingCheckout { payment, ..*it }));
-        let checkout =
-            |it: PendingCheckout| (members[&it.held.subscriber].holder, it.held.messages);
-        (planned.into_iter().map(checkout).collect(), has_more && !is_throttled)
+        if count > 0 {
+            self.planned_at = Some(now.monotonic);
+        }
+        let checkouts = planned.into_iter().map(|it| self.event_of(round, it));
+        (checkouts.collect(), has_more && !is_throttled)
+    }
+
+    fn event_of(&self, round: &StepContext<'_>, checkout: PendingCheckout) -> (Holder, Event) {
+        let PendingCheckout { held, followers, bytes_max, .. } = checkout;
+        let (holder, max) = (round.members[&held.subscriber].holder, held.messages);
+        let (address, group) = (round.queue.address.clone(), round.name.clone());
+        let bounds = round.state.bounds_of(round.group);
+        if !round.group.keys.has_runs() {
+            return (holder, Event::Checkout { address, group, holder, max, bounds });
+        }
+        let runs = self.runs_for(round, holder.consumer, max - followers);
+        (holder, Event::RunsCheckout { address, group, holder, max, bytes_max, runs, bounds })
     }
 
     /// Gives up to `allowance` of the ready and the `expected` messages to the consumers, in turns.
@@ -160,15 +195,16 @@ impl GroupDelivery {
                     earlier.held.bytes += taken.bytes;
                     earlier.of_ready += of_ready;
                 }
-                Err(at) => {
-                    planned.insert(at, PendingCheckout { held: taken, of_ready, payment: None })
-                }
+                Err(at) => planned.insert(
+                    at,
+                    PendingCheckout { held: taken, of_ready, ..PendingCheckout::empty(subscriber) },
+                ),
             }
         }
         (planned, waiting.peek().is_some())
     }
 
-    fn retry_by(&mut self, latest: Instant) {
+    pub(super) fn retry_by(&mut self, latest: Instant) {
         self.retry_at = Some(self.retry_at.map_or(latest, |at| at.min(latest)));
     }
 

@@ -147,6 +147,8 @@ pub(super) struct Consumer {
     pub(super) subscriber: Option<SubscriberId>,
     /// The client reports which messages its application has begun.
     pub(super) reports_begun: bool,
+    /// Most messages of one key that it wants to hold. `None`: it has not said that.
+    pub(super) per_key: Option<u32>,
 }
 
 /// One group under one leader.
@@ -171,6 +173,10 @@ pub(super) struct GroupDelivery {
     pub(super) is_sending: bool,
     /// It has ready messages, and only new credit can lease them. Until then it is not active.
     pub(super) awaits_credit: bool,
+    /// Messages may wait behind others of their keys, so new credit can lease some.
+    pub(super) has_followers: bool,
+    /// When it has last planned a checkout.
+    pub(super) planned_at: Option<Instant>,
     /// Begun messages that the log does not know as such, and when it has to.
     pub(super) unlogged: Option<(Instant, Vec<(Offset, Attempt)>)>,
     pub(super) paces: Paces,
@@ -402,7 +408,7 @@ impl GroupDelivery {
             });
             self.consumers_kept = self.consumers.len();
         }
-        let new = Consumer { order, subscriber: Some(subscriber), reports_begun };
+        let new = Consumer { order, subscriber: Some(subscriber), reports_begun, per_key: None };
         if let Some(old) = self.consumers.insert(consumer, new).and_then(|old| old.subscriber) {
             self.rotation.remove(old);
         }

@@ -9,6 +9,7 @@
 mod bucket;
 mod checkouts;
 mod expiry;
+mod followers;
 mod group;
 mod lease_ends;
 mod pace;
@@ -32,7 +33,6 @@ use swarmmq_protocol::{
     frame::DeliverItem,
     id::{Address, Attempt, ConsumerId, GroupName, NodeId, Offset, ShardId, Term},
     limits::RECLAIM_WINDOW,
-    order::Order,
     range_map::{Key, RangeMap, count_of},
     time::{Instant, WallTime},
 };
@@ -252,12 +252,8 @@ impl Needs {
         self.events.push((event, None));
     }
 
-    fn check_out(&mut self, round: &StepContext<'_>, checkouts: Vec<(Holder, u32)>) {
-        for (holder, max) in checkouts {
-            let (address, group) = (round.queue.address.clone(), round.name.clone());
-            let bounds = round.state.bounds_of(round.group);
-            self.propose(Event::Checkout { address, group, holder, max, bounds });
-        }
+    fn check_out(&mut self, checkouts: Vec<(Holder, Event)>) {
+        checkouts.into_iter().for_each(|(_, event)| self.propose(event));
     }
 
     fn begin(&mut self, key: &GroupKey, items: &[(Offset, Attempt)]) {
@@ -772,9 +768,8 @@ impl Delivery {
                 event.arrivals().for_each(|it| self.expect_published(state, &it.batch))
             }
             Event::Settled { address, group, ranges } => {
-                let queue = state.queues.get(address).filter(|queue| queue.order == Order::Key);
-                let Some((queue, known)) = queue.and_then(|it| Some((it, it.groups.get(group)?)))
-                else {
+                let Some(queue) = state.queues.get(address) else { return };
+                let Some(known) = queue.groups.get(group).filter(|it| it.has_busy_key()) else {
                     return;
                 };
                 let key = (address.clone(), group.clone());
@@ -793,7 +788,8 @@ impl Delivery {
         let Some(queue) = queue else { return };
         for (name, run) in self.runs.all.get_mut(address).into_iter().flatten() {
             let Some(group) = queue.groups.get(name) else { continue };
-            let is_free = |key| group.of_key(key).next().is_none();
+            let continues_keys = run.continues_keys(queue, group, &self.members);
+            let is_free = |key| continues_keys || group.of_key(key).next().is_none();
             let is_ready =
                 |row: &Row<'_>| row.options().due.is_none() && row.key_hash().is_none_or(is_free);
             run.expected.extend(batch.rows().filter(is_ready).map(|row| row.bytes().len() as u32));
@@ -991,7 +987,7 @@ impl Delivery {
         }
         let (checkouts, _) = run.plan(&round, credits);
         let is_served = checkouts.iter().any(|(to, _)| to == holder);
-        self.needs.check_out(&round, checkouts);
+        self.needs.check_out(checkouts);
         self.active.insert(key.clone());
         is_served
     }
@@ -999,8 +995,23 @@ impl Delivery {
     /// Lets the group of `subscriber` use the credit that it has got.
     pub(super) fn credit_arrived(&mut self, subscriber: SubscriberId) {
         if let Some(JoinedConsumer { key, .. }) = self.members.get(&subscriber)
-            && self.runs.get_mut(key).is_some_and(|run| std::mem::take(&mut run.awaits_credit))
+            && self
+                .runs
+                .get_mut(key)
+                .is_some_and(|run| std::mem::take(&mut run.awaits_credit) || run.has_followers)
         {
+            self.active.insert(key.clone());
+        }
+    }
+
+    /// Notes how many messages of one key `subscriber` wants to hold.
+    pub(super) fn limit_runs(&mut self, subscriber: SubscriberId, per_key: u32) {
+        if let Some(JoinedConsumer { key, holder, .. }) = self.members.get(&subscriber)
+            && let Some(run) = self.runs.get_mut(key)
+            && let Some(consumer) = run.consumers.get_mut(&holder.consumer)
+            && consumer.subscriber == Some(subscriber)
+        {
+            consumer.per_key = Some(per_key.max(1));
             self.active.insert(key.clone());
         }
     }
@@ -1028,7 +1039,7 @@ impl Delivery {
             } else {
                 run.plan(&round, credits)
             };
-            self.needs.check_out(&round, checkouts);
+            self.needs.check_out(checkouts);
             set_timer(&mut self.timers, &key, run);
             if run.has_unsent() && !std::mem::replace(&mut run.is_sending, true) {
                 self.sending.push_back(key.clone());

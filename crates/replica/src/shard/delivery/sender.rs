@@ -1,6 +1,6 @@
 //! Sends leased messages to their consumers, one group's turn at a time.
 
-use std::{ops::Range, time::Duration};
+use std::{borrow::Cow, ops::Range, time::Duration};
 
 use swarmmq_admin::history::TraceReason;
 use swarmmq_protocol::{
@@ -20,7 +20,7 @@ use swarmmq_queues::{
 use super::{
     Delivered, LeaseTrace, Needs, StepContext, SubscriberId,
     bucket::Spacing,
-    group::{GroupDelivery, LeaseWatch, Unsent},
+    group::{Ending, GroupDelivery, LeaseWatch, Unsent},
 };
 use crate::shard::{
     cache::{Cache, Fetched},
@@ -91,10 +91,13 @@ impl Sender<'_> {
             return Sent::Done(0);
         };
         let (offset, watch) = (offsets.start, *watch);
-        if let Some(delay) = self.deferral(offset) {
+        let offsets = offset..self.first_behind_gap(run, offsets.clone()).unwrap_or(offsets.end);
+        let deferred = self.deferral(offset).map(|delay| Cause::Deferred { delay });
+        if let Some(cause) = deferred.or(offsets.is_empty().then_some(Cause::Released)) {
             let unprocessed = Returned::unprocessed(offset, run.recall(offset..offset + 1).attempt);
-            let deferred = Returned { cause: Cause::Deferred { delay }, ..unprocessed };
-            self.needs.give_back(&(queue.address.clone(), name.clone()), vec![deferred]);
+            run.paces.not_sent(unsent.consumer, 1);
+            let key = (queue.address.clone(), name.clone());
+            self.needs.give_back(&key, vec![Returned { cause, ..unprocessed }]);
             unsent.offsets.start = offset + 1;
             return Sent::Done(0);
         }
@@ -128,6 +131,7 @@ impl Sender<'_> {
             attempt: watch.attempt,
             failures: group.failures(offset),
             is_suspect: group.is_suspect(offset),
+            orders_keys: group.keys.has_runs(),
             lease: duration,
             start_within: self.round.spacing().map_or(Duration::ZERO, Spacing::start_within),
             reason: reason.unwrap_or_default(),
@@ -161,11 +165,29 @@ impl Sender<'_> {
     }
 
     /// How long a missing message steps aside. Otherwise it would hold up other keys, and its
-    /// consumer's credit for other shards (promise P3). With order `total` all have to wait.
+    /// consumer's credit for other shards (promise P3). With order `total` or runs all have to wait.
     fn deferral(&self, offset: u64) -> Option<Duration> {
         let queue = self.round.queue;
         let is_missing = || queue.messages.at(offset).place == NOWHERE;
-        self.missing_pause.filter(|_| queue.order != Order::Total && is_missing())
+        let can_step_aside = queue.order != Order::Total && !self.round.group.keys.has_runs();
+        self.missing_pause.filter(|_| can_step_aside && is_missing())
+    }
+
+    /// The first of these leased messages that would overtake one of its key, because that has come
+    /// back. The consumer gives back the followers that were sent before it hears of that.
+    fn first_behind_gap(&self, run: &GroupDelivery, offsets: Range<u64>) -> Option<u64> {
+        let StepContext { queue, group, .. } = self.round;
+        if !group.keys.has_runs() || group.retries.is_empty() || !group.has_busy_key() {
+            return None;
+        }
+        let is_back = |offset| {
+            !group.leases.contains(&offset)
+                || run.watches.get(&offset).is_some_and(|it| it.ending == Some(Ending::Recall))
+        };
+        let follows_gap = |(offset, message): &(u64, Cow<'_, Message>)| {
+            message.key.and_then(|key| group.previous_of_key(key, *offset)).is_some_and(is_back)
+        };
+        queue.messages.within(offsets).find(follows_gap).map(|(offset, _)| offset)
     }
 
     /// The first of these stored messages, and those that follow it in memory and in its batch, up

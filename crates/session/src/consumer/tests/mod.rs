@@ -285,6 +285,7 @@ pub(super) fn deliver(term: u64, lease: Duration, items: &[(u64, u32)]) -> Deliv
         attempt: Attempt(run[0].1),
         failures: 0,
         is_suspect: false,
+        orders_keys: false,
         lease,
         start_within: Duration::ZERO,
         reason: String::new(),

@@ -301,7 +301,7 @@ impl Administrator {
     }
 
     fn draw_control(&mut self, address: usize) -> ControlChange {
-        let has_key_limit = self.addresses[address].order == Order::None;
+        let key_limit_max = if self.addresses[address].order == Order::None { 3 } else { 5 };
         let (count, period_ms) = match self.rng.below(3) {
             0 => (self.rng.between(1, 3) as u32, self.rng.between(500, 3000)),
             _ => (self.rng.between(5, 50) as u32, 1000),
@@ -309,7 +309,7 @@ impl Administrator {
         let limits = ControlChange {
             lifetime: None,
             pause_ms: None,
-            key_limit: Some(if has_key_limit { self.rng.between(1, 3) as u32 } else { 0 }),
+            key_limit: Some(self.rng.between(1, key_limit_max) as u32),
             rate_limit: Some(Rate { count, period_ms }),
         };
         match self.rng.below(5) {
