@@ -101,14 +101,11 @@ pub(crate) enum Command {
 
 /// What has become of the addresses of [`Command::Matched`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
-    /// Each has a subscription.
-    Complete,
+pub(crate) struct Admission {
     /// Some have to wait for a place.
-    Crowded {
-        /// The gateway knows the request for the addresses at which messages wait.
-        can_search: bool,
-    },
+    pub(crate) is_crowded: bool,
+    /// The gateway knows the requests that wait for addresses and for their messages.
+    pub(crate) can_wait: bool,
 }
 
 /// Who follows a lease. The driver drops it when the lease has ended.

@@ -102,12 +102,11 @@ impl SwarmMq {
         }
         let client = self.on_next_task();
         let token = DeathToken::new(&self.requesters.principal);
-        let is_large = matched.len() > MATCHED_AT_ONCE;
         let mut consumer =
             Consumer::join(client.commands.clone(), (named, matched), options, token).await?;
         if !wildcards.is_empty() {
             let (client, id) = (client.detached(), token.consumer);
-            consumer.watch(|number| Watcher { client, number, id, group, wildcards }.run(is_large));
+            consumer.watch(|number| Watcher { client, number, id, group, wildcards }.run());
         }
         Ok(consumer)
     }

@@ -1,12 +1,13 @@
 //! Tells the driver which addresses below its wildcards a consumer should subscribe to.
 //!
-//! While it has a subscription for each, that is the list of all, twice a second. With more
-//! addresses than that, each shard says where messages wait as soon as there are any.
+//! While it has a subscription for each, that is the list of all, whenever a node says that it has
+//! changed. With more addresses than that, each shard says where messages wait as soon as there are
+//! any. Nodes do neither before data format 4: then it is the list of all, twice a second.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt, future::try_join_all, stream::FuturesUnordered};
-use swarmmq_admin::job::{JobResponse, JobVerb, WaitingQuery};
+use swarmmq_admin::job::{FingerprintQuery, JobResponse, JobVerb, WaitingQuery};
 use swarmmq_protocol::{
     error::Code,
     id::{Address, ConsumerId, GroupName, ShardId},
@@ -16,12 +17,15 @@ use tokio::{sync::oneshot, time::sleep};
 use crate::{
     Error, SwarmMq,
     commands::{Admission, Command},
+    link::Link,
 };
 
-/// Pause between two lists of addresses, after an error, and while addresses wait for places.
+/// Pause after an error, while addresses wait for places, and if no node tells of changes.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Time that new subscriptions get to reach their shard, which would name them again until then.
 const JOINING_TIME: Duration = Duration::from_millis(10);
+/// Time for a fingerprint. Without one the addresses are listed, which needs no data shard.
+const FINGERPRINT_TIME_MAX: Duration = Duration::from_secs(3);
 /// Subscriptions that stay free, so that an address with a new message need not wait for one.
 const SPARE_PLACES: usize = 128;
 
@@ -36,11 +40,8 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// Runs until the client ends. `is_large`: addresses may wait for places already.
-    pub(crate) async fn run(self, is_large: bool) {
-        if !is_large {
-            sleep(PAUSE).await;
-        }
+    /// Runs until the client ends.
+    pub(crate) async fn run(self) {
         while !self.client.commands.is_closed() {
             match self.follow().await {
                 // Before data format 4 the addresses take turns, whether they have messages or not.
@@ -53,13 +54,49 @@ impl Watcher {
         }
     }
 
-    /// Offers all addresses once. If they are too many, it continues with those that have messages.
+    /// Offers all addresses whenever they change. If they are too many, it continues with those that
+    /// have messages. Ends when no node tells it of changes.
     async fn follow(&self) -> Result<(), Error> {
-        let all = self.client.matching(&self.wildcards).await?;
-        if self.offer(all, 0).await? == (Admission::Crowded { can_search: true }) {
-            try_join_all(Vec::from_iter(self.wildcards.iter().map(|it| self.search(it)))).await?;
+        let mut all = self.client.matching(&self.wildcards).await?;
+        let first = |wildcard: &Address| {
+            let (wildcard, group) = (wildcard.clone(), self.group.clone());
+            self.query_fingerprint(FingerprintQuery { wildcard, group, known: None })
+        };
+        let mut open = FuturesUnordered::from_iter(self.wildcards.iter().map(first));
+        loop {
+            // Also without a change: a subscription may have ended since, or places have moved.
+            let Admission { is_crowded, can_wait } = self.offer(all.clone(), 0).await?;
+            if !can_wait {
+                return Ok(());
+            }
+            if is_crowded {
+                let searches = Vec::from_iter(self.wildcards.iter().map(|it| self.search(it)));
+                return try_join_all(searches).await.map(drop);
+            }
+            let (query, found) = match open.next().await.ok_or_else(Error::unexpected)? {
+                Ok(answered) => answered,
+                Err(error) => {
+                    tracing::debug!(%error, "no node tells of new addresses; they are listed");
+                    return Ok(());
+                }
+            };
+            if query.known != Some(found) {
+                all = self.client.matching(&self.wildcards).await?;
+            }
+            open.push(self.query_fingerprint(FingerprintQuery { known: Some(found), ..query }));
         }
-        Ok(())
+    }
+
+    /// Returns the query with its response. Every leader knows the addresses of all shards.
+    async fn query_fingerprint(
+        &self,
+        query: FingerprintQuery,
+    ) -> Result<(FingerprintQuery, u64), Error> {
+        let link = Link { deadline: FINGERPRINT_TIME_MAX, ..self.client.link() };
+        match link.job(ShardId(0), JobVerb::Fingerprint(query.clone())).await? {
+            Some(JobResponse::Fingerprint(found)) => Ok((query, found)),
+            _ => Err(Error::unexpected()),
+        }
     }
 
     async fn offer(&self, addresses: BTreeSet<Address>, spare: usize) -> Result<Admission, Error> {
@@ -111,10 +148,10 @@ impl Watcher {
         let after = page.addresses.last().cloned();
         let addresses = BTreeSet::from_iter(page.addresses);
         let is_empty = addresses.is_empty();
-        match self.offer(addresses, SPARE_PLACES).await? {
-            Admission::Complete if is_empty => {}
-            Admission::Complete => sleep(JOINING_TIME).await,
-            Admission::Crowded { .. } => sleep(PAUSE).await,
+        if self.offer(addresses, SPARE_PLACES).await?.is_crowded {
+            sleep(PAUSE).await;
+        } else if !is_empty {
+            sleep(JOINING_TIME).await;
         }
         Ok((shard, WaitingQuery { after, waits: true, ..query }, page.shards))
     }

@@ -112,6 +112,8 @@ def jobs(sealed):
         ("after: Some(", 17, some(address), some(address, digest)),
         ("after: None, waits: false", 19, "shop.>", group, batch, none, 0),
         ("), waits: true", 19, "shop.>", group, batch, some(address), 1),
+        ("known: None", 20, "shop.>", group, none),
+        ("known: Some(7)", 20, "shop.>", group, some(7)),
     ]
     bare, times = (0, [], 0, 0, (none,) * 5, 7, none, none, [], none), (some(TIME_MS),) * 3
     full = (1, [(TIME_MS, "no stock")], 2, 1, some(batch), times, some(9), 7, some(sealed), some(sealed), [sealed], some(sealed))
@@ -133,6 +135,7 @@ def jobs(sealed):
         ("state: Revoked", 17, kept, some(address, digest)),
         ("Address(None)", 18, none),
         ("shards: 16", 19, [address], 16),
+        ("Fingerprint(7)", 20, 7),
     ]
     return [
         *((f"Admin {label}", 0x30, compact(b"\xa0", 3, *values)) for label, *values in requests),

@@ -24,7 +24,7 @@ pub use self::{
     },
     schedule::{ScheduleInfo, SchedulePage, ScheduleRules, ScheduleState, ScheduleWrite},
     sealed::Sealed,
-    waiting::{WaitingPage, WaitingQuery},
+    waiting::{FingerprintQuery, WaitingPage, WaitingQuery},
 };
 use crate::message::MessageRef;
 
@@ -165,6 +165,8 @@ variants! {
         Locate(MessageId) = 18,
         /// Looks for the addresses at which messages wait for a consumer.
         Waiting(WaitingQuery) = 19,
+        /// Waits for a change of the addresses below a wildcard.
+        Fingerprint(FingerprintQuery) = 20,
     }
 }
 
@@ -186,6 +188,7 @@ impl JobVerb {
             | Self::ListKept(_)
             | Self::Locate(_)
             | Self::Waiting(_)
+            | Self::Fingerprint(_)
             | Self::Count(_)
             | Self::RenewBatch(_)
             | Self::Batch { .. }
@@ -217,5 +220,7 @@ variants! {
         Address(Option<Address>) = 18,
         /// Response to `Waiting`.
         Waiting(WaitingPage) = 19,
+        /// Response to `Fingerprint`.
+        Fingerprint(u64) = 20,
     }
 }

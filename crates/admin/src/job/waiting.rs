@@ -1,7 +1,21 @@
-//! Where messages wait for a consumer that has more addresses than subscriptions.
+//! What a consumer of a wildcard waits for: new addresses, and messages at those for which it has
+//! no subscription.
 
 use swarmmq_codec::record;
 use swarmmq_protocol::id::{Address, ConsumerId, GroupName};
+
+record! {
+    /// Asks for a fingerprint of the addresses below a wildcard that have a group.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct FingerprintQuery {
+        /// The wildcard.
+        pub wildcard: Address,
+        /// The group.
+        pub group: GroupName,
+        /// While this is the fingerprint, the response waits some seconds for another one.
+        pub known: Option<u64>,
+    }
+}
 
 record! {
     /// Asks for the addresses below a wildcard at which a group has ready messages.

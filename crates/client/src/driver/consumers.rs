@@ -251,7 +251,7 @@ impl Consumers {
         let (now, places) = (self.clock.now(), self.places());
         let Some(state) = self.states.get_mut(&number).filter(|it| it.closing_until.is_none())
         else {
-            return Admission::Complete;
+            return Admission { is_crowded: false, can_wait: false };
         };
         let (addresses, lacking) = state.next_addresses(matched, places, spare == 0);
         state.free_places(now, places.0, (addresses.len(), lacking + spare));
@@ -268,9 +268,9 @@ impl Consumers {
             }
             state.sessions.insert(session);
         }
-        // Both came with data format 4.
-        let can_search = self.gateway.is_some_and(|it| it.has(Features::WITHDRAWAL));
-        if lacking == 0 { Admission::Complete } else { Admission::Crowded { can_search } }
+        // They all came with data format 4.
+        let can_wait = self.gateway.is_some_and(|it| it.has(Features::WITHDRAWAL));
+        Admission { is_crowded: lacking > 0, can_wait }
     }
 
     /// Takes a batch of settlements from the program.

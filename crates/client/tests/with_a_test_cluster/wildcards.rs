@@ -11,9 +11,9 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use swarmmq_client::{Message, Order, SubscribeOptions, SwarmMq};
+use swarmmq_client::{Lifetime, Message, Order, SubscribeOptions, SwarmMq};
 use swarmmq_testing::TestCluster;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{next, seconds, soon, take};
 
@@ -50,6 +50,25 @@ async fn a_wildcard_gets_no_dead_letters_and_follows_an_address_that_is_made_ane
     client.remove_address("shop.a").unwrap().execute().await.unwrap();
     cluster.send(Message::new("shop.a", "again")).await;
     assert_eq!(take(&mut consumer).await, "again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_is_told_of_new_addresses_whenever_they_come() {
+    let cluster = TestCluster::start().await;
+    let client = cluster.connect().await;
+    for (name, lifetime) in [("kept", Lifetime::Permanent), ("brief", Lifetime::Temporary)] {
+        let wildcards = [format!("other-{name}.>"), format!("{name}.>")];
+        let options = audit().lifetime(lifetime);
+        let mut consumer = client.subscribe_all(wildcards, options).await.unwrap();
+        for number in 0..8 {
+            cluster.advance(Duration::from_millis(370)).await;
+            cluster.send(Message::new(format!("{name}.a{number}"), "new")).await;
+            // The clock is simulated: this counts timers, and no real time.
+            let sent_at = Instant::now();
+            assert_eq!(take(&mut consumer).await, "new");
+            assert!(sent_at.elapsed() < Duration::from_millis(100), "{:?}", sent_at.elapsed());
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -205,6 +205,7 @@ fn need_of_job(verb: &JobVerb) -> Need<'_> {
             Need::InGroup(LEASING, &lease.address, &lease.group)
         }
         JobVerb::Waiting(query) => Need::InGroup(LEASING, &query.wildcard, &query.group),
+        JobVerb::Fingerprint(query) => Need::InGroup(LEASING, &query.wildcard, &query.group),
         JobVerb::Cancel(MessageRef { address, .. }) | JobVerb::Keep { address, .. } => {
             admin_of(address)
         }

@@ -232,6 +232,7 @@ impl Node {
             if std::mem::replace(&mut self.followed, applied) != applied {
                 self.follow_settings();
                 self.follow_format(index);
+                self.leader.announce_addresses(&mut self.context);
                 self.want_upkeep();
             }
             self.cluster_shard_flushed();

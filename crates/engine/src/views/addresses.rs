@@ -17,6 +17,7 @@ use swarmmq_protocol::{
     error::Code,
     id::{Address, GroupName, NodeId, ShardId},
     limits::ADDRESS_PAGE_MAX,
+    split_mix,
     time::WallTime,
 };
 use swarmmq_queues::{queue::Queue, settings::Start};
@@ -143,6 +144,18 @@ fn list_own_settings(
         .filter(|(address, _)| is_visible(address))
         .map(|(address, names)| (address.clone(), *names));
     Ok(AdminResponse::OwnSettings(visible.take(ADDRESS_PAGE_MAX).collect()))
+}
+
+/// A number that changes when `group` begins or ends at an address below `wildcard`. Cost:
+/// O(addresses below it).
+pub(crate) fn fingerprint(
+    catalog: &Catalog,
+    wildcard: &Address,
+    group: &GroupName,
+) -> Result<u64, Code> {
+    let entries = below(&catalog.addresses, wildcard, None).map_err(|(code, _)| code)?;
+    let groups = entries.filter_map(|(_, entry)| entry.groups.get(group));
+    Ok(groups.map(|it| split_mix::mix(it.revision)).fold(0, u64::wrapping_add))
 }
 
 /// The rows of `table` below a wildcard that follow the address `after`.

@@ -60,6 +60,8 @@ pub(super) struct Jobs {
     resting: BTreeMap<ScheduleKey, (WallTime, Instant)>,
     next_check: Instant,
     next_aging: Instant,
+    /// The revision of the catalog at which queries were last woken, and when they may be again.
+    announced: (u64, Instant),
 }
 
 impl Leader {
@@ -138,6 +140,7 @@ impl Leader {
             cx.shards[*index].is_serving() && cx.shards[*index].data().jobs.needs_leader()
         };
         let led = Vec::from_iter(cx.shards.data().filter(needs_leader));
+        self.announce_addresses(cx);
         self.end_waits(cx);
         for index in led.iter().copied() {
             for stream in Vec::from_iter(cx.shards[index].data().jobs.streams()) {

@@ -20,6 +20,7 @@ use crate::{
     leader::Leader,
     messages::action::Identity,
     rights::{self, Rights},
+    views::addresses::fingerprint,
 };
 
 /// Sealed bytes of the steps in one response, unless it has only one.
@@ -28,6 +29,8 @@ const STEP_BYTES_MAX: u32 = 2 << 20;
 const KEPT_PAGE_MAX: usize = 4096;
 /// Longest wait for the disk, after the time that a query may wait for a change.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time between two rounds of fingerprints while the catalog keeps changing.
+const ANNOUNCING_PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a query has no response.
 enum Unanswered {
@@ -95,6 +98,22 @@ impl Leader {
         }
     }
 
+    /// Answers the consumers below whose wildcards addresses have come or gone.
+    pub(crate) fn announce_addresses(&mut self, cx: &mut Context) {
+        let (revision, now) = (cx.shards.catalog().revision, cx.now.monotonic);
+        let (announced, earliest) = self.jobs.announced;
+        if revision == announced || self.jobs.waiters.next_end().is_none() {
+            return;
+        }
+        if now < earliest {
+            return cx.timers.set_by(Timer::Jobs, earliest);
+        }
+        self.jobs.announced = (revision, now + ANNOUNCING_PAUSE);
+        for index in cx.shards.data() {
+            self.wake(cx, index, Wake::Catalog);
+        }
+    }
+
     /// Lets the queries try again that have waited for a read of this shard.
     pub(in crate::leader) fn retry_job_reads(&mut self, cx: &mut Context, index: ShardIndex) {
         self.wake(cx, index, Wake::Disk);
@@ -144,6 +163,13 @@ impl Leader {
                     addresses,
                     shards: cx.shards.data().len() as u32,
                 })
+            }
+            JobVerb::Fingerprint(wanted) => {
+                let found = fingerprint(cx.shards.catalog(), &wanted.wildcard, &wanted.group)?;
+                if wanted.known == Some(found) && may_wait {
+                    return Err(Unanswered::Waits(vec![Wake::Catalog]));
+                }
+                JobResponse::Fingerprint(found)
             }
             JobVerb::Count(address) => JobResponse::Count(jobs.count(address)),
             JobVerb::ListKept(after) => kept(cx, (index, by), after.as_ref()),

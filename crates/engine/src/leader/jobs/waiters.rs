@@ -51,6 +51,8 @@ pub(super) enum Wake {
     Batch(BatchId),
     /// Any address has ready messages.
     Ready,
+    /// An address or a group was created or removed.
+    Catalog,
     Disk,
 }
 
