@@ -1,8 +1,8 @@
 //! Keeps a program from taking a message that follows one which it has just given back.
 //!
-//! The session gives such followers back, but some lie in the consumer's outbox by then. Program and
-//! driver both count the settlements that give a message back. A message carries the driver's count
-//! from when it was handed out, so the program can tell whether the driver knew of a return.
+//! The session gives such followers back, but some lie in the consumer's outbox by then. Program
+//! and driver both count the settlements that give a message back. A message carries the driver's
+//! count from when it was handed out, so the program can tell whether the driver knew of a return.
 
 use std::collections::BTreeMap;
 

@@ -54,8 +54,8 @@ impl Watcher {
         }
     }
 
-    /// Offers all addresses whenever they change. If they are too many, it continues with those that
-    /// have messages. Ends when no node tells it of changes.
+    /// Offers all addresses whenever they change. If they are too many, it continues with those
+    /// that have messages. Ends when no node tells it of changes.
     async fn follow(&self) -> Result<(), Error> {
         let mut all = self.client.matching(&self.wildcards).await?;
         let first = |wildcard: &Address| {

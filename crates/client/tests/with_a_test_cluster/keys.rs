@@ -133,7 +133,7 @@ async fn keys_stay_in_order_through_retries_in_loops_and_workers() {
         }
         let mut count = work.count.subscribe();
         let done = timeout(Duration::from_mins(1), count.wait_for(|it| *it >= MESSAGES)).await;
-        assert!(done.is_ok(), "{layout:?} {team:?} stands still");
+        assert!(done.is_ok(), "{layout:?} {team:?} is stalled");
         let journal = work.journal.lock().unwrap();
         for (key, bodies) in &journal.succeeded {
             let expected = Vec::from_iter((0..MESSAGES).filter(|it| key_of(*it) == *key));

@@ -2,7 +2,8 @@
 //! which come next. This is replicated state: only `apply` changes it.
 //!
 //! Invariant: a message that the group wants is in exactly one state: ready, leased, paused, or
-//! behind an earlier message of its key. Only a run or a pull for batches leases one that is behind.
+//! behind an earlier message of its key. Only a run or a pull for batches leases one that is
+//! behind.
 //!
 //! The offset of a message is its place in the order of every group. For priorities, and the turns
 //! of keys and retries, see `scheduling.rs`. A group remembers only the messages that it has

@@ -83,7 +83,7 @@ impl Group {
         let keys = self.schedule.working.keys().take_while(move |_| is_open);
         keys.filter_map(move |&key| {
             let consumer = self.leases.get(&self.of_key(key).next()?)?.consumer()?;
-            if !self.has_room(key, per_key(consumer)) || !self.has_no_gap(key) {
+            if !self.has_capacity(key, per_key(consumer)) || !self.has_no_gap(key) {
                 return None;
             }
             let has_next = match self.first_unleased(key) {
@@ -102,7 +102,7 @@ impl Group {
     }
 
     /// Whether `key` can have one more lease.
-    fn has_room(&self, key: KeyHash, per_key: u32) -> bool {
+    fn has_capacity(&self, key: KeyHash, per_key: u32) -> bool {
         self.leases_of(key) < per_key.min(self.key_limit().unwrap_or(u32::MAX))
     }
 
@@ -139,7 +139,7 @@ impl Group {
             false => *lease == checkout.lease,
         };
         self.keys.has_runs()
-            && self.has_room(key, per_key)
+            && self.has_capacity(key, per_key)
             && self.leases.get(&previous).is_some_and(is_own)
             && (self.retries.is_empty()
                 || *checkout.followers.checked.entry(key).or_insert_with(|| self.has_no_gap(key)))
@@ -280,7 +280,7 @@ impl Group {
                 checkout.followers.line.remove(&place);
             }
             keys.insert(key);
-        } else if !self.has_room(key, checkout.rule.runs.per_key) {
+        } else if !self.has_capacity(key, checkout.rule.runs.per_key) {
             return false;
         }
         self.schedule.keyed.insert((key, offset));

@@ -198,9 +198,10 @@ impl Story {
             }
             (1, _) if self.state.has_jobs => {
                 let mut controls = VersionedControls { version: self.draws, ..Default::default() };
-                let ignored = if self.seed % 2 == 0 { Controls::KEYS_IGNORED } else { 9 };
+                let ignored = if self.seed.is_multiple_of(2) { Controls::KEYS_IGNORED } else { 9 };
                 controls.controls.key_limit = [0, 2, 9, ignored][any as usize % 4];
-                self.has_changed_rule |= self.seed % 2 == 0 || self.queue().order == Order::Key;
+                self.has_changed_rule |=
+                    self.seed.is_multiple_of(2) || self.queue().order == Order::Key;
                 Event::GroupControlled { address, group, revision: 1, controls }
             }
             (3..=5, _) => Event::Redriven { address, to_group: None, offsets: letters.collect() },

@@ -26,7 +26,7 @@ const LOWERING_PAUSE: Duration = Duration::from_millis(50);
 
 /// What becomes of a message that arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Placement {
     Ready,
     /// It waits for the job before it.
     Waits,
@@ -88,18 +88,19 @@ impl Consumer {
             return self.ready.push_back(delivery);
         }
         let ids = (delivery.id.offset.0..).map(|offset| delivery.id.at(offset));
-        let fate =
-            |(key, id): (Option<KeyHash>, _)| key.map_or(Fate::Ready, |it| self.note(it, id));
-        let fates =
-            Vec::from_iter(delivery.sealed.rows().map(|row| row.key_hash()).zip(ids).map(fate));
+        let placement =
+            |(key, id): (Option<KeyHash>, _)| key.map_or(Placement::Ready, |it| self.note(it, id));
+        let placements = Vec::from_iter(
+            delivery.sealed.rows().map(|row| row.key_hash()).zip(ids).map(placement),
+        );
         let mut rest = Some(delivery);
-        for alike in fates.chunk_by(|a, b| (*a, *b) == (Fate::Ready, Fate::Ready)) {
-            let mut part = rest.take().expect("each message has a fate");
+        for alike in placements.chunk_by(|a, b| (*a, *b) == (Placement::Ready, Placement::Ready)) {
+            let mut part = rest.take().expect("each message has a placement");
             rest = part.split_off(alike.len() as u32);
             match alike[0] {
-                Fate::Ready => self.ready.push_back(part),
-                Fate::Waits => _ = self.keyed.waiting.insert(part.id, part),
-                Fate::GoesBack => _ = self.release_untaken(part.id),
+                Placement::Ready => self.ready.push_back(part),
+                Placement::Waits => _ = self.keyed.waiting.insert(part.id, part),
+                Placement::GoesBack => _ = self.release_untaken(part.id),
             }
         }
     }
@@ -115,7 +116,7 @@ impl Consumer {
         }
     }
 
-    fn note(&mut self, key: KeyHash, id: DeliveryId) -> Fate {
+    fn note(&mut self, key: KeyHash, id: DeliveryId) -> Placement {
         let has_several_slots = self.has_several_slots();
         let keyed = &mut self.keyed;
         keyed.has_had_any = true;
@@ -123,7 +124,7 @@ impl Consumer {
         keyed.by_key.insert((key, id));
         if previous(&keyed.returning, key, id).is_some() {
             keyed.returning.insert((key, id));
-            return Fate::GoesBack;
+            return Placement::GoesBack;
         }
         // It can be the next lease of a message whose return is not confirmed yet.
         keyed.returning.remove(&(key, id));
@@ -131,7 +132,7 @@ impl Consumer {
             self.held.get(&previous).is_some_and(|it| !matches!(it.stage, Stage::Settling { .. }))
         };
         let waits = has_several_slots && previous(&keyed.by_key, key, id).is_some_and(is_unsettled);
-        if waits { Fate::Waits } else { Fate::Ready }
+        if waits { Placement::Waits } else { Placement::Ready }
     }
 
     /// Gives back a message that the application has not taken. Returns its stage until now.

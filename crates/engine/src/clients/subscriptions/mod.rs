@@ -62,7 +62,8 @@ struct Feed {
     /// The shard has committed an entry since the client subscribed. So its leader knows every
     /// lease that the client can hold.
     is_leader_confirmed: bool,
-    /// Parked messages with ordered keys whose return is not confirmed. Their followers go back too.
+    /// Parked messages with ordered keys whose return is not confirmed. Their followers go back
+    /// too.
     returning: Vec<(KeyHash, Offset, Attempt)>,
 }
 

@@ -165,7 +165,8 @@ impl Sender<'_> {
     }
 
     /// How long a missing message steps aside. Otherwise it would hold up other keys, and its
-    /// consumer's credit for other shards (promise P3). With order `total` or runs all have to wait.
+    /// consumer's credit for other shards (promise P3). With order `total` or runs all have to
+    /// wait.
     fn deferral(&self, offset: u64) -> Option<Duration> {
         let queue = self.round.queue;
         let is_missing = || queue.messages.at(offset).place == NOWHERE;
