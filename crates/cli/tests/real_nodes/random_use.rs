@@ -28,7 +28,7 @@ use swarmmq_seal::ClientKeyring;
 use tokio::task::JoinHandle;
 
 use crate::{
-    cluster::{Dev, exits, last, lines, ok, read_lines, until},
+    cluster::{Dev, SWARMMQ, exits, last, lines, ok, read_lines, until},
     nodes::PATIENCE,
 };
 
@@ -158,6 +158,9 @@ pub struct Run {
     abandoned: BTreeSet<&'static str>,
     down: Option<u64>,
     failover_until: Duration,
+    /// Groups from before data format 4 ignore keys with order `total`. The model knows no such
+    /// group, so those messages get no key.
+    pub has_earlier_groups: bool,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -233,12 +236,12 @@ fn letter_name(letter: &Value) -> (String, u64) {
 
 fn publish_call(
     message: u64,
-    key: String,
+    key: Option<String>,
     dedup_key: Option<String>,
     at: Option<Position>,
 ) -> Call {
     let (timing, priority) = Default::default();
-    Call::Publish { message, key: Some(key), dedup_key, position: at, timing, priority }
+    Call::Publish { message, key, dedup_key, position: at, timing, priority }
 }
 
 impl Run {
@@ -262,6 +265,7 @@ impl Run {
             down: None,
             // Leadership is spread over the nodes after the start.
             failover_until: FAILOVER,
+            has_earlier_groups: false,
         };
         let inherit = format!("group create {ALL} {}", GROUPS[0]);
         until("the wildcard has its group", PATIENCE, || {
@@ -486,10 +490,11 @@ impl Run {
     }
 
     /// A new message: its number, its key, and perhaps a deduplication key that others have too.
-    fn message(&mut self, address: &str) -> (u64, String, Option<String>) {
+    fn message(&mut self, address: &str) -> (u64, Option<String>, Option<String>) {
         let choice = self.below(30);
         let dedup_key = (choice < 6 && address != SPREAD).then(|| format!("d{choice}"));
-        (self.next_number(), format!("k{}", choice % 5), dedup_key)
+        let has_key = !(self.has_earlier_groups && address == "use.total");
+        (self.next_number(), has_key.then(|| format!("k{}", choice % 5)), dedup_key)
     }
 
     async fn publish(&mut self, address: &'static str) {
@@ -497,7 +502,8 @@ impl Run {
         for _ in 0..=self.below(3) {
             let (number, key, dedup_key) = self.message(address);
             let bytes = if self.below(12) == 0 { LARGE_BYTES + self.below(5 << 19) } else { 32 };
-            let mut message = Message::new(address, body_of(number, bytes)).key(key.clone());
+            let mut message = Message::new(address, body_of(number, bytes));
+            message.key = key.clone().map(Into::into);
             message.dedup_key = dedup_key.clone().map(Into::into);
             pending.push((number, key, dedup_key, self.clients[address].1.enqueue(message).await));
         }
@@ -522,7 +528,8 @@ impl Run {
         let (message, key, dedup_key) = self.message(address);
         let dedup = dedup_key.as_ref().map_or(String::new(), |id| format!(" --dedup-key {id}"));
         let body = body_of(message, 32);
-        let line = format!("send {address} {body} --key {key} --keyring {principal}{dedup}");
+        let keyed = key.as_ref().map_or(String::new(), |key| format!(" --key {key}"));
+        let line = format!("send {address} {body}{keyed} --keyring {principal}{dedup}");
         let (invoked, output) = (self.now(), self.cli(&line));
         let place = last(&output)["shard"].as_u64().zip(last(&output)["offset"].as_u64());
         let position = place.map(|(shard, offset)| Position { shard: shard as u32, offset });
@@ -535,7 +542,8 @@ impl Run {
     fn request(&mut self, address: &'static str) {
         let (number, key, _) = self.message(address);
         let (invoked, timeout) = (self.now(), Duration::from_secs([1, 15][self.below(2) as usize]));
-        let message = Message::new(address, body_of(number, 32)).key(key.clone());
+        let mut message = Message::new(address, body_of(number, 32));
+        message.key = key.clone().map(Into::into);
         let client = self.clients[address].0.clone();
         let result = tokio::spawn(async move { client.request_with(message, timeout).await });
         let mut publish = publish_call(number, key, None, None);
@@ -669,7 +677,8 @@ impl Run {
     async fn pull(&mut self, group: Group) {
         let (invoked, lease) = (self.now(), Duration::from_secs(3 + self.below(12)));
         let puller = self.clients[group.0].0.puller(group.0, group.1).await.unwrap();
-        let batch = (self.below(2) == 0).then(|| self.next_number());
+        let pull = self.next_number();
+        let batch = (self.below(2) == 0).then_some(pull);
         let puller = if batch.is_some() { puller.with_key_batches() } else { puller };
         let pulled = puller.receive(2, Duration::from_millis(50), lease).await.unwrap();
         self.subscriptions.entry(group).and_modify(|other| other.is_alone = false);
@@ -680,7 +689,7 @@ impl Run {
             let delivery = Delivery {
                 id,
                 group: group.1.to_owned(),
-                consumer: id,
+                consumer: pull,
                 message: number_in(&body),
                 position: Some(Position { shard: shard.0, offset: offset.0 }),
                 attempt: leased.attempt,
@@ -802,7 +811,10 @@ impl Run {
 
     /// Lists the dead letters, and returns those with one reason. Others can arise at any moment.
     fn rejected_letters(&mut self, address: &str) -> Option<Vec<Value>> {
+        // The command of release 0.2.0 misses a letter whose successors are gone.
+        let program = std::mem::replace(&mut self.dev.program, SWARMMQ.into());
         let (invoked, output) = (self.now(), self.cli(&format!("dlq show {address} -n 10000")));
+        self.dev.program = program;
         let mut letters = output.status.success().then(|| lines(&output))?;
         let all = letters.iter().map(letter_name).collect();
         self.record(address, Call::ListDeadLetters(all), invoked, Outcome::Done);

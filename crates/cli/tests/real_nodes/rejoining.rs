@@ -15,7 +15,8 @@ use crate::{
     nodes::{Nodes, PATIENCE},
 };
 
-const LOAD: &str = "--order key --shards 16 --producers 2 --rate 200";
+/// Light enough for unoptimized nodes beside another test. Overloaded ones never become healthy.
+const LOAD: &str = "--order key --shards 16 --producers 2 --rate 60";
 
 fn identity(data: &Path) -> String {
     fs::read_to_string(data.join("identity.toml")).unwrap()

@@ -116,6 +116,7 @@ async fn five_nodes_are_upgraded_and_go_back_under_load() {
     let first_format = format_of(&run.dev);
     // Two releases can have one format, and then the way back stays open.
     let has_next_format = Formats::THIS_BUILD.newest > first_format;
+    run.has_earlier_groups = first_format < 4;
     for (words, program) in [(&start[..], new), (&back, old), (&start, new)] {
         operate(&mut run, &programs, words).await;
         assert!((1..=5).all(|node| program_of(&run.dev, node) == *program), "{words:?}");
