@@ -59,8 +59,11 @@ impl Watcher {
     async fn follow(&self) -> Result<(), Error> {
         let mut all = self.client.matching(&self.wildcards).await?;
         let first = |wildcard: &Address| {
-            let (wildcard, group) = (wildcard.clone(), self.group.clone());
-            self.query_fingerprint(FingerprintQuery { wildcard, group, known: None })
+            self.query_fingerprint(FingerprintQuery {
+                wildcard: wildcard.clone(),
+                group: self.group.clone(),
+                known: None,
+            })
         };
         let mut open = FuturesUnordered::from_iter(self.wildcards.iter().map(first));
         loop {

@@ -17,7 +17,8 @@ async fn refuse_first_tick(mut peer: Peer, code: Code) {
     while let Some((request, frame)) = peer.next().await {
         match frame {
             Frame::Resolve(_) => {
-                let (order, shards) = (Order::Total, ShardSet::first(1));
+                let order = Order::Total;
+                let shards = ShardSet::first(1);
                 let found = Resolved { order, version: 1, shards, message_bytes_max: 1 << 20 };
                 peer.send(request, &found).await;
             }

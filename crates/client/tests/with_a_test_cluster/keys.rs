@@ -35,7 +35,8 @@ async fn filled(
     client.create_group(JOBS, "default", None).await.unwrap();
     let limit = ControlChange { key_limit: Some(per_key), ..Default::default() };
     client.control_group(JOBS, "default", limit).await.unwrap();
-    let (producer, mut pending) = (client.producer(Default::default()), Vec::new());
+    let producer = client.producer(Default::default());
+    let mut pending = Vec::new();
     for (number, key) in keys.into_iter().enumerate() {
         let message = Message::new(JOBS, number.to_string()).key(key.to_string());
         pending.push(producer.enqueue(message).await.unwrap());
@@ -56,6 +57,11 @@ async fn subscribe(client: &SwarmMq) -> Consumer {
 
 async fn next(consumer: &mut Consumer) -> Option<Received> {
     timeout(QUIET, consumer.next()).await.ok().map(|it| it.unwrap().unwrap())
+}
+
+async fn has_count(mut bodies: watch::Receiver<Vec<u64>>, count: usize, deadline: Duration) {
+    let reached = timeout(deadline, bodies.wait_for(|all| all.len() >= count)).await;
+    assert!(matches!(reached, Ok(Ok(_))), "fewer than {count} jobs have begun");
 }
 
 /// What all consumers of a test have done.
@@ -80,6 +86,7 @@ impl Work {
             let mut journal = self.journal.lock().unwrap();
             journal.overlaps += u32::from(!journal.running.insert(key));
         }
+        // The time that the job takes, on the simulated clock.
         match mix(body) % 101 {
             0 => tokio::time::sleep(Duration::from_millis(300)).await,
             1..30 => tokio::time::sleep(Duration::from_millis(1)).await,
@@ -101,7 +108,8 @@ impl Work {
     async fn consume(self, mut consumer: Consumer, name: u32, slots: usize) {
         if slots > 0 {
             let handler = move |job: swarmmq_client::Job| {
-                let (work, key) = (self.clone(), number(job.key.as_ref().unwrap()));
+                let work = self.clone();
+                let key = number(job.key.as_ref().unwrap());
                 async move {
                     let succeeds = work.run(name, key, number(&job.body), job.attempt).await;
                     if succeeds { Ok(()) } else { Err(JobError::retry_in(PAUSE, "later")) }
@@ -127,7 +135,8 @@ async fn keys_stay_in_order_through_retries_in_loops_and_workers() {
     for (layout, team) in WITH_RUNS.into_iter().flat_map(|it| teams.map(|team| (it, team))) {
         let key_of = |body: u64| mix(body + MESSAGES) % 12;
         let (_cluster, client) = filled(layout, (0..MESSAGES).map(key_of)).await;
-        let (work, mut consumers) = (Work::default(), JoinSet::new());
+        let work = Work::default();
+        let mut consumers = JoinSet::new();
         for (name, slots) in (0..).zip(team) {
             consumers.spawn(work.clone().consume(subscribe(&client).await, name, *slots));
         }
@@ -147,7 +156,8 @@ async fn keys_stay_in_order_through_retries_in_loops_and_workers() {
 #[tokio::test(start_paused = true)]
 async fn by_default_a_failure_holds_back_its_key_and_nothing_else() {
     let (_cluster, client) = filled(DEFAULT, [1, 1, 2, 1, 3]).await;
-    let (mut consumer, mut seen) = (subscribe(&client).await, Vec::new());
+    let mut consumer = subscribe(&client).await;
+    let mut seen = Vec::new();
     next(&mut consumer).await.unwrap().retry_in(Some(LONG), "later").await.unwrap();
     while let Some(message) = next(&mut consumer).await {
         seen.push(number(&message.body));
@@ -168,7 +178,8 @@ async fn a_dead_letter_frees_its_key() {
 async fn a_program_can_take_many_messages_of_a_key_before_it_settles_any() {
     for has_rival in [false, true] {
         let (_cluster, client) = filled(DEFAULT, [7; 100]).await;
-        let (mut consumer, mut taken) = (subscribe(&client).await, Vec::new());
+        let mut consumer = subscribe(&client).await;
+        let mut taken = Vec::new();
         taken.extend(next(&mut consumer).await);
         let mut rival = if has_rival { Some(subscribe(&client).await) } else { None };
         assert!(rival.as_mut().is_none_or(|it| it.try_next().is_none()));
@@ -184,29 +195,39 @@ async fn a_program_can_take_many_messages_of_a_key_before_it_settles_any() {
 async fn one_loop_or_one_slot_still_gets_total_order_across_keys() {
     for slots in [0, 1] {
         let (_cluster, client) = filled(DEFAULT, (0..500).map(|it| mix(it) % 5)).await;
-        let (mut consumer, seen) = (subscribe(&client).await, Arc::new(Mutex::new(Vec::new())));
+        let mut consumer = subscribe(&client).await;
+        let seen = watch::Sender::new(Vec::new());
         if slots == 0 {
             while let Some(message) = next(&mut consumer).await {
-                seen.lock().unwrap().push(number(&message.body));
+                seen.send_modify(|seen| seen.push(number(&message.body)));
                 drop(message.ack_later());
             }
         } else {
-            let all = Arc::clone(&seen);
+            let all = seen.clone();
             let handler = move |job: swarmmq_client::Job| {
-                all.lock().unwrap().push(number(&job.body));
+                all.send_modify(|all| all.push(number(&job.body)));
                 async { Ok(()) }
             };
-            consumer.run(slots, handler).until(tokio::time::sleep(QUIET * 5)).await.unwrap();
+            consumer
+                .run(slots, handler)
+                .until(has_count(seen.subscribe(), 500, QUIET * 5))
+                .await
+                .unwrap();
         }
-        assert_eq!(*seen.lock().unwrap(), Vec::from_iter(0..500));
+        assert_eq!(*seen.borrow(), Vec::from_iter(0..500));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hot_key_does_not_starve_another_in_runs() {
     let (_cluster, client) = filled((Order::Key, 1, 64), [1; 3000].into_iter().chain([2])).await;
-    let (mut consumer, mut before) = (subscribe(&client).await, 0);
-    while let Some(message) = next(&mut consumer).await.filter(|it| number(&it.body) < 3000) {
+    let mut consumer = subscribe(&client).await;
+    let mut before = 0;
+    loop {
+        let message = next(&mut consumer).await.expect("the other key gets its turn");
+        if number(&message.body) == 3000 {
+            break;
+        }
         drop(message.ack_later());
         before += 1;
     }
@@ -216,13 +237,13 @@ async fn a_hot_key_does_not_starve_another_in_runs() {
 #[tokio::test(start_paused = true)]
 async fn a_job_that_hangs_leaves_the_other_slots_to_other_keys() {
     let (_cluster, client) = filled(DEFAULT, [1; 50].into_iter().chain(2..=4)).await;
-    let begun = Arc::new(Mutex::new(Vec::new()));
-    let all = Arc::clone(&begun);
+    let begun = watch::Sender::new(Vec::new());
+    let all = begun.clone();
     let handler = move |job: swarmmq_client::Job| {
-        all.lock().unwrap().push(number(&job.body));
+        all.send_modify(|all| all.push(number(&job.body)));
         std::future::pending()
     };
     let worker = subscribe(&client).await.run(4, handler).grace(Duration::ZERO);
-    worker.until(tokio::time::sleep(Duration::from_millis(500))).await.unwrap();
-    assert_eq!(*begun.lock().unwrap(), [0, 50, 51, 52]);
+    worker.until(has_count(begun.subscribe(), 4, Duration::from_millis(500))).await.unwrap();
+    assert_eq!(*begun.borrow(), [0, 50, 51, 52]);
 }
