@@ -237,3 +237,14 @@ pub enum ClusterState {
     /// A shard has no leader, or is about to lose it.
     Critical,
 }
+
+impl ClusterState {
+    /// Its name in lower case.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Critical => "critical",
+        }
+    }
+}

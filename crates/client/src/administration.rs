@@ -12,7 +12,9 @@ use swarmmq_admin::{
     response::AdminResponse,
     status::ClusterState,
 };
-use swarmmq_protocol::{frame::StartAt, id::Address, limits::ADDRESS_PAGE_MAX, order::Order};
+use swarmmq_protocol::{
+    error::Code, frame::StartAt, id::Address, limits::ADDRESS_PAGE_MAX, order::Order,
+};
 use tokio::task::JoinSet;
 
 use crate::{Error, PublicKey, SwarmMq, options::setters, parse_address, parse_group};
@@ -283,6 +285,15 @@ impl SwarmMq {
     ) -> Result<(), Error> {
         let (address, settings) = (parse_address(address)?, options.into_wire());
         self.admin(AdminRequest::AddressCreate { address, order, settings }).await.map(drop)
+    }
+
+    /// Creates the address of a kind of jobs if need be, with the rights of a sender or a consumer.
+    /// Without `order` a new one has the order `none`, and an existing one may have any.
+    pub async fn ensure_address(&self, address: &str, order: Option<Order>) -> Result<(), Error> {
+        match self.resolve(&parse_address(address)?, true, order.or(Some(Order::None))).await {
+            Err(Error::Failed { code: Code::OrderConflict, .. }) if order.is_none() => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Changes the settings that `options` has. The others stay.

@@ -291,6 +291,15 @@ impl SwarmMq {
         self.states.latest()
     }
 
+    /// For a program whose handlers can hang while this client runs on, as those on the event loop
+    /// of another language can. Call it twice a second from where the handlers run.
+    ///
+    /// From the first call on, the consumers of this client extend no lease while the latest call
+    /// is older than that lease, and than a second. So their messages go to other consumers.
+    pub fn heartbeat(&self) {
+        self.tasks.heartbeat();
+    }
+
     /// Returns the state of the connection now, and then each change.
     ///
     /// ```

@@ -71,6 +71,8 @@ pub(crate) enum Command {
     },
     /// The worker of this consumer starts only jobs that have their leases, so it can hold runs.
     AllowRuns(u64),
+    /// The program still runs: see [`SwarmMq::heartbeat`](crate::SwarmMq::heartbeat).
+    Heartbeat,
     /// The program begins a message of this consumer, and follows its lease.
     FollowLease {
         number: u64,

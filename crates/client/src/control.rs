@@ -65,6 +65,17 @@ pub enum Cancellation {
     NotStored,
 }
 
+impl Cancellation {
+    /// `done`, `too_late` or `gone`.
+    pub fn status(self) -> &'static str {
+        match self {
+            Self::Cancelled { .. } => "done",
+            Self::TooLate => "too_late",
+            Self::NotStored => "gone",
+        }
+    }
+}
+
 /// What [`SwarmMq::run_message`] has achieved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -75,6 +86,17 @@ pub enum RunOutcome {
     NotWaiting,
     /// The cluster does not store it: it was settled, deleted, or never stored.
     NotStored,
+}
+
+impl RunOutcome {
+    /// `done`, `too_late` or `gone`.
+    pub fn status(self) -> &'static str {
+        match self {
+            Self::Ready => "done",
+            Self::NotWaiting => "too_late",
+            Self::NotStored => "gone",
+        }
+    }
 }
 
 impl SwarmMq {

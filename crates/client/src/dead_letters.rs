@@ -15,6 +15,16 @@ use swarmmq_protocol::{
 
 use crate::{Error, Seen, SwarmMq, commands::Request, parse_address, parse_group};
 
+/// The result of [`SwarmMq::redrive_all`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Redriven {
+    /// Dead letters that their groups have got back.
+    pub moved: u64,
+    /// Dead letters that match, but a consumer holds them or their group was removed.
+    pub stayed: u64,
+}
+
 /// A dead letter without its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -119,6 +129,30 @@ impl SwarmMq {
     ) -> Result<Moving, Error> {
         let action = Action::Redrive(to_group.map(parse_group).transpose()?);
         Moving::select(self.dead_letters(address, filter).await?, action, |_| true).await
+    }
+
+    /// [`SwarmMq::redrive`] with all its steps. After an error some dead letters may have moved:
+    /// call it again for the others.
+    pub async fn redrive_all(
+        &self,
+        address: &str,
+        filter: DeadLetterFilter,
+    ) -> Result<Redriven, Error> {
+        let mut moving = self.redrive(address, filter, None).await?;
+        let mut moved = 0;
+        loop {
+            match moving.step(DEAD_LETTERS_MAX).await {
+                Ok(Some(count)) => moved += count,
+                Ok(None) => break,
+                // "Failed" would say that nothing has changed.
+                Err(Error::Failed { code, message }) if moved > 0 => {
+                    let message = format!("after {moved} dead letters had moved: {message}");
+                    return Err(Error::Unknown { code, message });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Redriven { moved, stayed: moving.held() + moving.orphaned() + moving.missed() })
     }
 
     /// Selects dead letters of `address` to remove for good. [`Moving::step`] removes them.

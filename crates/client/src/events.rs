@@ -52,6 +52,17 @@ pub enum ConnectionState {
 }
 
 impl ConnectionState {
+    /// Its name in lower case.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Connected { .. } => "connected",
+            Self::Degraded { .. } => "degraded",
+            Self::Disconnected => "disconnected",
+            Self::Rejected { .. } => "rejected",
+            Self::Closed => "closed",
+        }
+    }
+
     /// Whether this is [`Connected`](Self::Connected), for a readiness probe.
     pub fn is_connected(&self) -> bool {
         matches!(self, Self::Connected { .. })

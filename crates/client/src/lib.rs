@@ -164,7 +164,7 @@ pub use self::{
     cluster_schedules::NewSchedule,
     consumer::Consumer,
     control::{Cancellation, RunOutcome, Selector},
-    dead_letters::{DeadLetter, DeadLetters, Moving},
+    dead_letters::{DeadLetter, DeadLetters, Moving, Redriven},
     death::{DeathToken, DeathTokenError},
     error::{Error, SendError, SettleError},
     events::{ConnectionEvents, ConnectionState},

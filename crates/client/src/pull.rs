@@ -33,6 +33,17 @@ pub enum ReceiptStatus {
     Stale,
 }
 
+impl ReceiptStatus {
+    /// Its name in lower case.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Done => "done",
+            Self::Gone => "gone",
+            Self::Stale => "stale",
+        }
+    }
+}
+
 /// Pulls messages of one group, created with [`SwarmMq::puller`]. It holds nothing, so clones can
 /// be used at the same time, and it needs no closing.
 ///

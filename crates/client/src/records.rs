@@ -40,7 +40,9 @@ pub struct JobRecord {
     pub result: Option<Bytes>,
     /// Its own message, with [`JobHandle::with_message`] and while that is stored.
     pub message: Option<Seen>,
-    version: u64,
+    /// Changes with its job, its state and its progress.
+    #[doc(hidden)]
+    pub version: u64,
 }
 
 impl std::fmt::Debug for JobRecord {
@@ -113,13 +115,7 @@ impl SwarmMq {
 
     /// The same for a job that was just sent to `address`. It needs no search.
     pub fn sent_job(&self, address: &str, receipt: &Receipt) -> JobHandle {
-        let sought = Sought::Id(receipt.id, receipt.offset);
-        let place = parse_address(address).ok().map(|address| Place {
-            address,
-            shard: receipt.shard,
-            sought,
-        });
-        JobHandle { place: Arc::new(Mutex::new(place)), ..self.job(receipt.id).at(address) }
+        self.job(receipt.id).at(address).stored_at(receipt.shard, receipt.offset)
     }
 
     /// Gives every message that is sent to `address` from now on a record, which stays for `time`
@@ -195,6 +191,18 @@ impl JobHandle {
         Self { address: self.address.or(Some(address.into())), ..self }
     }
 
+    /// Says where the [`Receipt`] of a job with an id and an [address](JobHandle::at) has put it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_at(self, shard: ShardId, offset: Option<Offset>) -> Self {
+        let (Selector::Id(id), Some(address)) = (&self.selector, &self.address) else {
+            return self;
+        };
+        let sought = Sought::Id(*id, offset);
+        let place = parse_address(address).ok().map(|address| Place { address, shard, sought });
+        Self { place: Arc::new(Mutex::new(place)), ..self }
+    }
+
     /// Names the group whose record is meant. Otherwise it is the only group of the address, or the
     /// one called `default`.
     #[must_use]
@@ -217,7 +225,12 @@ impl JobHandle {
     /// Waits until the record differs from `known`, in its job, its state or its progress. With
     /// `None` it waits for a job with the name. A start can be told up to 2 s late.
     pub async fn changed(&self, known: Option<&JobRecord>) -> Result<Option<JobRecord>, Error> {
-        let version = known.map_or(0, |it| it.version);
+        self.changed_from(known.map_or(0, |it| it.version)).await
+    }
+
+    /// [`JobHandle::changed`], for a caller that has kept only the version of its record.
+    #[doc(hidden)]
+    pub async fn changed_from(&self, version: u64) -> Result<Option<JobRecord>, Error> {
         self.wait_until(Until::Changed(version), |it| it.map_or(0, |it| it.version) != version)
             .await
     }

@@ -5,7 +5,10 @@
 //! the W3C trace context travels in the encrypted headers `traceparent` and `tracestate`.
 
 use bytes::Bytes;
-use swarmmq_protocol::id::{MessageId, ShardId};
+use swarmmq_protocol::{
+    id::{MessageId, ShardId},
+    limits::{PLAINTEXT_BYTES_DEFAULT, USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX},
+};
 use tracing::{
     Span,
     field::{Empty, display},
@@ -14,6 +17,8 @@ use tracing::{
 use crate::Error;
 
 const TRACEPARENT: &str = "traceparent";
+/// More than a key and the lengths of all headers take.
+const SPARE_BYTES: usize = 1_024;
 
 type Headers = Vec<(String, Bytes)>;
 
@@ -35,6 +40,24 @@ macro_rules! span {
             "error.type" = Empty,
         )
     };
+}
+
+impl crate::Message {
+    /// Adds the headers of a trace context, unless the program has set one. Tracing never makes a
+    /// message too large.
+    #[doc(hidden)]
+    pub fn add_trace_context(&mut self, context: Vec<(String, String)>) {
+        let own = self.headers.iter().map(|(name, value)| name.len() + value.len());
+        let added = context.iter().map(|(name, value)| name.len() + value.len());
+        let bytes = own.chain(added).sum::<usize>() + SPARE_BYTES;
+        // A request gets one more header later.
+        let fits = self.headers.len() + context.len() < USER_HEADERS_MAX
+            && bytes <= USER_HEADERS_BYTES_MAX
+            && bytes + self.body.len() <= PLAINTEXT_BYTES_DEFAULT;
+        if fits && header(&self.headers, TRACEPARENT).is_none() {
+            self.headers.extend(context.into_iter().map(|(name, value)| (name, value.into())));
+        }
+    }
 }
 
 /// Begins the span of a publish, and puts its context into the headers.
@@ -116,36 +139,24 @@ mod context {
         Context,
         trace::{SpanContext, TraceContextExt as _, TraceFlags, TraceState},
     };
-    use swarmmq_protocol::limits::{
-        PLAINTEXT_BYTES_DEFAULT, USER_HEADERS_BYTES_MAX, USER_HEADERS_MAX,
-    };
     use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
     use super::{Headers, MessageId, Span, TRACEPARENT, header, parent};
 
     const TRACESTATE: &str = "tracestate";
-    /// More than both headers take beside the trace state, and than a key and the lengths of all
-    /// headers.
-    const SPARE_BYTES: usize = 1_024;
 
-    /// Keeps a context that the program has set. Tracing never makes a message too large.
     pub(super) fn inject(span: &Span, message: &mut crate::Message) {
-        if span.is_disabled() || header(&message.headers, TRACEPARENT).is_some() {
+        if span.is_disabled() {
             return;
         }
         let own = span.context().span().span_context().clone();
-        let (headers, state) = (&mut message.headers, own.trace_state().header());
-        let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
-            + state.len()
-            + SPARE_BYTES;
-        let fits = headers.len() + 2 <= USER_HEADERS_MAX
-            && bytes <= USER_HEADERS_BYTES_MAX
-            && bytes + message.body.len() <= PLAINTEXT_BYTES_DEFAULT;
-        if own.is_valid() && fits {
+        if own.is_valid() {
             let value =
                 format!("00-{}-{}-{:02x}", own.trace_id(), own.span_id(), own.trace_flags());
-            headers.push((TRACEPARENT.to_owned(), value.into()));
-            headers.extend((!state.is_empty()).then(|| (TRACESTATE.to_owned(), state.into())));
+            let state = own.trace_state().header();
+            let mut context = vec![(TRACEPARENT.to_owned(), value)];
+            context.extend((!state.is_empty()).then(|| (TRACESTATE.to_owned(), state)));
+            message.add_trace_context(context);
         }
     }
 

@@ -61,6 +61,14 @@ impl Tasks {
         self.all[self.next.fetch_add(1, Ordering::Relaxed) % self.all.len()].clone()
     }
 
+    /// Passes a heartbeat of the program to each task.
+    pub(crate) fn heartbeat(&self) {
+        for task in &self.all {
+            // A task that has ended extends no lease.
+            let _gone = task.send(Command::Heartbeat).is_err();
+        }
+    }
+
     /// Returns the response of each task, once all have responded or ended. They all have the
     /// command before the first wait, so that a cancelled call reaches all or none.
     pub(crate) async fn call_all<T>(

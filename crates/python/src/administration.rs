@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pyo3::{prelude::*, types::PyDict};
-use swarmmq_client::{AddressInfo, AddressOptions, ClusterState, ClusterStatus};
+use swarmmq_client::{AddressInfo, AddressOptions, ClusterStatus};
 
 use crate::arguments::{duration, each_option};
 
@@ -105,13 +105,8 @@ pub(crate) struct StatusFields {
 
 impl From<ClusterStatus> for StatusFields {
     fn from(status: ClusterStatus) -> Self {
-        let state = match status.state {
-            ClusterState::Healthy => "healthy",
-            ClusterState::Degraded => "degraded",
-            ClusterState::Critical => "critical",
-        };
         let problems =
             status.problems.into_iter().map(|it| (it.kind, it.what, it.meaning, it.action));
-        Self { state, problems: problems.collect() }
+        Self { state: status.state.name(), problems: problems.collect() }
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use pyo3::{prelude::*, types::PyDict};
 use swarmmq_client::{
-    self as client, Address, AdminRequest, Browsed, Code, ConnectionState, Cursor,
-    DeadLetterFilter, Deletion, Error, GroupName, LeaseReceipt, ListedMessage, MessageId,
-    MessageState, Options, ReceiptStatus, RunOutcome, Selector, SwarmMq, Zone,
+    self as client, Address, AdminRequest, Browsed, Cancellation, Code, Cursor, DeadLetterFilter,
+    Deletion, Error, GroupName, LeaseReceipt, ListedMessage, MessageId, MessageState, Options,
+    ReceiptStatus, RunOutcome, Selector, SwarmMq, Zone,
     admin::message::{LISTED_MAX, MessageRef},
 };
 
@@ -20,12 +20,8 @@ use crate::{
     follower::Follower,
     message::{Message, ReplyFields},
     producer::{self, Producer, TraceContext},
-    records::cancellation,
     runtime::{Owned, Runtime},
 };
-
-/// Dead letters that one step of a redrive moves; the most that the client allows.
-const REDRIVE_STEP_MESSAGES: usize = 1_024;
 
 #[pyclass(frozen, module = "swarmmq._native")]
 #[derive(Clone)]
@@ -108,13 +104,7 @@ impl Client {
     {
         let receipt = receipt.parse().map_err(|error| invalid(format!("{error}")))?;
         let used = operation(self.0.get()?.clone(), receipt);
-        Ok(Call::new(self.0.runtime, async {
-            Ok(match used.await? {
-                ReceiptStatus::Done => "done",
-                ReceiptStatus::Gone => "gone",
-                ReceiptStatus::Stale => "stale",
-            })
-        }))
+        Ok(Call::new(self.0.runtime, async { used.await.map(ReceiptStatus::name) }))
     }
 
     fn delete(
@@ -132,13 +122,7 @@ impl Client {
 #[pymethods]
 impl Client {
     fn connection_state(&self) -> PyResult<&'static str> {
-        Ok(match self.0.get()?.connection_state() {
-            ConnectionState::Connected { .. } => "connected",
-            ConnectionState::Degraded { .. } => "degraded",
-            ConnectionState::Rejected { .. } => "rejected",
-            ConnectionState::Closed => "closed",
-            _ => "disconnected",
-        })
+        Ok(self.0.get()?.connection_state().name())
     }
 
     fn close(&self) -> PyResult<Call> {
@@ -307,18 +291,14 @@ impl Client {
 
     fn cancel_message(&self, message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Call> {
         let message = selector(message, dedup_key)?;
-        self.call(|client| async move { client.cancel_message(message).await.map(cancellation) })
+        self.call(
+            |client| async move { client.cancel_message(message).await.map(Cancellation::status) },
+        )
     }
 
     fn run_message(&self, message: &str, dedup_key: Option<&Value<'_>>) -> PyResult<Call> {
         let message = selector(message, dedup_key)?;
-        self.call(|client| async move {
-            Ok(match client.run_message(message).await? {
-                RunOutcome::Ready => "done",
-                RunOutcome::NotWaiting => "too_late",
-                _ => "gone",
-            })
-        })
+        self.call(|client| async move { client.run_message(message).await.map(RunOutcome::status) })
     }
 
     /// Ends the delays of all messages of an address.
@@ -381,20 +361,7 @@ impl Client {
             filter.group = Some(GroupName::parse(given).map_err(invalid)?);
         }
         self.call(|client| async move {
-            let (mut moving, mut moved) = (client.redrive(&address, filter, None).await?, 0);
-            loop {
-                match moving.step(REDRIVE_STEP_MESSAGES).await {
-                    Ok(Some(count)) => moved += count,
-                    Ok(None) => break,
-                    // "Failed" would say that nothing has changed.
-                    Err(Error::Failed { code, message }) if moved > 0 => {
-                        let message = format!("after {moved} dead letters had moved: {message}");
-                        return Err(Error::Unknown { code, message });
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            Ok((moved, moving.held() + moving.orphaned() + moving.missed()))
+            client.redrive_all(&address, filter).await.map(|it| (it.moved, it.stayed))
         })
     }
 

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use pyo3::{prelude::*, types::PyDict};
-use swarmmq_client::{Address, Code, Error, Order};
 
 use crate::{
     arguments::{self, Value, duration},
     batch::{self, BatchFields},
     call::Call,
     client::{Client, selector},
-    error::exception,
     producer::Receipt,
     records::{AddressJobFields, JobHandle, within},
     schedules::{ScheduleFields, Template, new_schedule},
@@ -51,17 +49,9 @@ impl JobClient {
         Ok(JobHandle::new(runtime, handle))
     }
 
-    /// Creates an address if need be. Without `order` a new one has no order, and any will do.
-    fn ensure_address(&self, address: &str, order: &Value<'_>) -> PyResult<Call> {
-        let invalid = |error| exception(&Error::Name { given: address.to_owned(), error });
-        let address = Address::parse(address).map_err(invalid)?;
+    fn ensure_address(&self, address: String, order: &Value<'_>) -> PyResult<Call> {
         let order = (!order.is_none()).then(|| arguments::order(order)).transpose()?;
-        self.0.unit(|client| async move {
-            match client.resolve(&address, true, order.or(Some(Order::None))).await {
-                Err(Error::Failed { code: Code::OrderConflict, .. }) if order.is_none() => Ok(()),
-                result => result.map(drop),
-            }
-        })
+        self.0.unit(|client| async move { client.ensure_address(&address, order).await })
     }
 
     fn keep_records(&self, address: String, time: &Value<'_>) -> PyResult<Call> {

@@ -17,13 +17,6 @@ use crate::{
     runtime::{Owned, Runtime},
 };
 
-/// A trace context is added only within these limits: docs/reference/limits.md.
-const HEADERS_MAX: usize = 32;
-const HEADERS_BYTES_MAX: usize = 8 << 10;
-const MESSAGE_BYTES_DEFAULT: usize = 1 << 20;
-/// More than a key and the lengths of all headers take.
-const SPARE_BYTES: usize = 1_024;
-
 /// The headers of a trace context.
 pub(crate) type TraceContext = Option<Vec<(String, String)>>;
 
@@ -217,24 +210,9 @@ pub(crate) fn with_options(
         Ok(true)
     })?;
     if let Some(context) = context {
-        add_context(&mut message, context);
+        message.add_trace_context(context);
     }
     Ok(message)
-}
-
-/// Keeps a context that the program has set. Tracing never makes a message too large.
-fn add_context(message: &mut client::Message, context: Vec<(String, String)>) {
-    let headers = &mut message.headers;
-    let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
-        + context.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
-        + SPARE_BYTES;
-    // A request gets one more header later.
-    let fits = headers.len() + context.len() < HEADERS_MAX
-        && bytes <= HEADERS_BYTES_MAX
-        && bytes + message.body.len() <= MESSAGE_BYTES_DEFAULT;
-    if fits && headers.iter().all(|(name, _)| name != "traceparent") {
-        headers.extend(context.into_iter().map(|(name, value)| (name, value.into())));
-    }
 }
 
 /// Confirms that a message is durable.

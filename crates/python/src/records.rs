@@ -69,15 +69,7 @@ impl JobHandle {
 
     fn cancel(&self) -> PyResult<Call> {
         let job = self.handle(false)?;
-        Ok(Call::new(self.0.runtime, async move { job.cancel().await.map(cancellation) }))
-    }
-}
-
-pub(crate) fn cancellation(outcome: Cancellation) -> &'static str {
-    match outcome {
-        Cancellation::Cancelled { .. } => "done",
-        Cancellation::TooLate => "too_late",
-        _ => "gone",
+        Ok(Call::new(self.0.runtime, async move { job.cancel().await.map(Cancellation::status) }))
     }
 }
 

@@ -135,11 +135,7 @@ pub(crate) struct Problem {
 
 impl Status {
     pub(crate) fn of(report: StatusReport) -> Self {
-        let state = match report.state() {
-            ClusterState::Healthy => "healthy",
-            ClusterState::Degraded => "degraded",
-            ClusterState::Critical => "critical",
-        };
+        let state = report.state().name();
         let roles =
             |bits: u8| ROLES.into_iter().enumerate().filter(move |(bit, _)| bits >> bit & 1 == 1);
         let mut of_nodes = report.clone();

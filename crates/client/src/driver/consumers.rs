@@ -105,6 +105,8 @@ pub(super) struct Consumers {
     /// What the gateway has announced. `None`: there is no connection.
     gateway: Option<Features>,
     sleep: SleepMeter,
+    /// The latest heartbeat of the program. `None`: it sends none.
+    heartbeat: Option<Instant>,
     states: BTreeMap<u64, State>,
     /// Subscriptions that ended here but not yet at the node.
     unsubscribes: Vec<u64>,
@@ -125,6 +127,7 @@ impl Consumers {
             outage: None,
             gateway: None,
             sleep: SleepMeter::start(),
+            heartbeat: None,
             states: BTreeMap::new(),
             unsubscribes: Vec::new(),
             settlements: Vec::new(),
@@ -266,6 +269,9 @@ impl Consumers {
             if let Some(features) = self.gateway {
                 session.connected(now, features);
             }
+            if let Some(time) = self.heartbeat {
+                session.heartbeat(time);
+            }
             state.sessions.insert(session);
         }
         // They all came with data format 4.
@@ -324,6 +330,13 @@ impl Consumers {
     pub(super) fn allow_runs(&mut self, number: u64) {
         let state = self.states.get_mut(&number).filter(|it| it.options.prefetch.is_none());
         state.into_iter().for_each(|state| state.sessions.allow_runs());
+    }
+
+    /// As [`consumer::Consumer::heartbeat`].
+    pub(super) fn heartbeat(&mut self) {
+        let now = self.clock.now();
+        self.heartbeat = Some(now);
+        self.sessions().for_each(|session| session.heartbeat(now));
     }
 
     /// A program waits for a message.

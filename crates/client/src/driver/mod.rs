@@ -550,6 +550,7 @@ impl Driver {
             Command::Wait(number) => self.consumers.wait(number),
             Command::JobSlots { number, slots } => self.consumers.set_job_slots(number, slots),
             Command::AllowRuns(number) => self.consumers.allow_runs(number),
+            Command::Heartbeat => self.consumers.heartbeat(),
             Command::FollowLease { number, handout, follower } => {
                 self.consumers.follow_lease(number, handout, follower)
             }
@@ -731,6 +732,7 @@ impl Driver {
                 | Command::Wait(_)
                 | Command::JobSlots { .. }
                 | Command::AllowRuns(_)
+                | Command::Heartbeat
                 | Command::FollowLease { .. }
                 | Command::RequestStart { .. }
                 | Command::KeyringState(_)

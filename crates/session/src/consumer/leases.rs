@@ -23,6 +23,8 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 /// Time in which a quick application can settle a message before the consumer reports it as begun.
 /// A message settled by then needs no report.
 const BEGUN_LINGER: Duration = Duration::from_millis(5);
+/// Time without a heartbeat that is allowed with the shortest leases.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 impl Consumer {
     /// The lease of a handout. `None`: it has ended.
@@ -64,6 +66,16 @@ impl Consumer {
         });
     }
 
+    /// Notes that the application has run at `time`. From the first call on, no lease is extended
+    /// while the latest call is older than a lease.
+    pub fn heartbeat(&mut self, time: Instant) {
+        self.heartbeat = Some(time);
+    }
+
+    fn is_application_silent(&self, now: Instant) -> bool {
+        self.heartbeat.is_some_and(|time| now.since(time) > self.lease.max(SILENCE_MIN))
+    }
+
     /// Notes that the machine was suspended for `time`, which its clock has not counted. The
     /// cluster has.
     pub fn machine_slept(&mut self, time: Duration) {
@@ -96,6 +108,9 @@ impl Consumer {
             return;
         }
         self.next_extension_check = now + self.lease / EXTEND_CHECK_SHARE;
+        if self.is_application_silent(now) {
+            return;
+        }
         let soon = now + self.lease / 2;
         for (ids, message) in self.held.ranges() {
             if message.expires_at <= soon
@@ -108,6 +123,10 @@ impl Consumer {
 
     pub(super) fn check_confirmations(&mut self, now: Instant) {
         if self.next_confirmation.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        if self.is_application_silent(now) {
+            self.next_confirmation = Some(now + CONFIRM_PAUSE);
             return;
         }
         let duration = if self.config.extend { self.lease } else { Duration::ZERO };

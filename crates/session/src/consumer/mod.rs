@@ -372,6 +372,8 @@ pub struct Consumer {
     /// Extending other leases by that time would end them.
     lease: Duration,
     next_extension_check: Instant,
+    /// The latest [`Consumer::heartbeat`]. `None`: the application sends none.
+    heartbeat: Option<Instant>,
     /// `None`: the application follows no lease.
     next_confirmation: Option<Instant>,
     retry_at: Instant,
@@ -445,6 +447,7 @@ impl Consumer {
             may_hold_suspects: false,
             lease: LEASE_MIN,
             next_extension_check: Instant(0),
+            heartbeat: None,
             next_confirmation: None,
             retry_at: Instant(0),
         }

@@ -786,6 +786,24 @@ fn a_lease_is_certain_for_two_seconds_at_a_gateway_that_takes_any_close_for_a_de
 }
 
 #[test]
+fn no_lease_is_extended_while_the_heartbeats_of_the_application_have_stopped() {
+    let (mut rig, job) = working(LEASE);
+    let latest = rig.now;
+    rig.session.heartbeat(latest);
+    while rig.now.since(latest) < LEASE + LEASE / 2 {
+        let extension = rig.wake();
+        if !extension.is_empty() {
+            assert!(rig.now.since(latest) <= LEASE, "extended after {:?}", rig.now.since(latest));
+            rig.step(Input::Outcomes(request(&extension), &[(1, Done, None)]));
+        }
+    }
+    assert!(rig.session.lease(job).unwrap().end > rig.now, "it was extended for one lease");
+
+    rig.session.heartbeat(rig.now);
+    assert_settles(&rig.wake(), &[(1, 5, 1, SettleAction::Extend { duration: LEASE })]);
+}
+
+#[test]
 fn a_suspend_of_the_machine_shortens_leases_and_the_extensions_that_are_under_way() {
     let (mut rig, job) = working(LEASE);
     let (extension, sent_at) = (rig.wake(), rig.now);
