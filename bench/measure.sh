@@ -1,17 +1,22 @@
 #!/usr/bin/env bash
-# measure.sh [PART...]: measures this commit, and writes docs/design/measurements.md and the table
-# of the README. The parts are peers, backlog, backup, adaptive and soak; by default all but the
-# last, which takes two hours.
+# measure.sh [PART...]: measures this commit, and writes docs/design/measurements.md and the tables
+# of the README. The parts are peers, workers, backlog, backup, adaptive and soak; by default all
+# but the last, which takes two hours.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 page=docs/design/measurements.md program=$PWD/target/release/swarmmq
 
-# write PART: puts the figures of target/measured between the markers of the page, as tables.
+# place PART FILE: puts the input between the markers of a page.
+place() {
+  { echo && cat && echo; } >target/part.md
+  sed -i -e "/^<!-- $1: computed/,/^<!-- $1: end/{//!d}" -e "/^<!-- $1: computed/r target/part.md" "$2"
+}
+
+# write PART: puts the figures of target/measured into the page, as tables.
 write() {
   local tables
   tables=$(python3 -B bench/tables.py "$1" <target/measured)
-  printf '%s\n' '' "Measured with $("$program" --version)." '' "$tables" '' >target/part.md
-  sed -i -e "/^<!-- $1: computed/,/^<!-- $1: end/{//!d}" -e "/^<!-- $1: computed/r target/part.md" $page
+  printf '%s\n' "Measured with $("$program" --version)." '' "$tables" | place "$1" $page
 }
 
 bench() { cargo run --quiet --release --locked --manifest-path bench/Cargo.toml -- "$@"; }
@@ -21,6 +26,18 @@ peers() {
   bench run --swarmmq "$program" --json bench/results.json --sizes 128,1024 --warm-up 1.5 \
     --window 4 --kills 1 --kill-window 16
   bench report bench/results.json --into $page --readme README.md
+}
+
+workers() {
+  local summary
+  bash bench/peers.sh
+  cargo x typescript --install
+  cargo build --release --locked -p swarmmq-client --example measure_paths
+  python3 -B bench/breadth --python target/python-package/tools/bin/python --no-growth \
+    --only '^worker/.*/slots' "$program" >target/measured
+  write workers
+  summary=$(python3 -B bench/tables.py jobs <target/measured)
+  place jobs README.md <<<"$summary"
 }
 
 backlog() {
@@ -47,10 +64,11 @@ soak() {
 
 git diff --quiet HEAD -- crates Cargo.toml Cargo.lock || { echo "commit the source first" >&2 && exit 2; }
 cargo build --release --locked
-if [[ $# -eq 0 ]]; then set -- peers backlog backup adaptive; fi
+if [[ $# -eq 0 ]]; then set -- peers workers backlog backup adaptive; fi
 for part; do
   case $part in
     peers) peers ;;
+    workers) workers ;;
     backlog) backlog ;;
     backup) backup ;;
     adaptive) adaptive ;;

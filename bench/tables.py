@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Turns the output of a measurement into Markdown tables: tables.py PART <OUTPUT
 
-The parts are backlog, backup, adaptive and soak, as measure.sh runs them. Figures are copied, never
-computed. It fails if the output lacks a figure that the page needs.
+The parts are backlog, backup, adaptive, soak and workers, as measure.sh runs them, and jobs, which
+is the short form of workers. Figures are copied, never computed.
+It fails if the output lacks a figure that the page needs.
 """
 
 import re
@@ -95,7 +96,32 @@ def soak(output):
     ]
 
 
-PARTS = {part.__name__: part for part in [backlog, backup, adaptive, soak]}
+def job_rate(output: str, interface: str, slots: int, contender: str = r"1:\S+") -> str:
+    """A median of bench/breadth, in jobs a second."""
+    row = rf"^worker/{interface}/slots-{slots}, .+\n(?:  .+\n)*?  {contender} +([\d,]+)\.\d .+"
+    return find(row, output)[0][0]
+
+
+def job_rows(output: str, all_slots: list[int]) -> list[list[str]]:
+    ours = {"Rust": "rust", "TypeScript": "node", "asyncio": "asyncio", "Python threads": "blocking"}
+    peers = {"every write synced": "bullmq-always", "synced once a second": "bullmq-everysec"}
+    rows = [(f"**SwarmMQ**, {name}: TLS, synced", it, r"1:\S+") for name, it in ours.items()]
+    rows += [(f"BullMQ: plain text, {name}", "node", it) for name, it in peers.items()]
+    return [
+        [name, *(job_rate(output, interface, slots, contender) for slots in all_slots)]
+        for name, interface, contender in rows
+    ]
+
+
+def workers(output: str) -> list[str]:
+    return [table(["", "1 slot", "16 slots", "256 slots"], job_rows(output, [1, 16, 256]))]
+
+
+def jobs(output: str) -> list[str]:
+    return [table(["one worker with 16 slots", "jobs/s"], job_rows(output, [16]))]
+
+
+PARTS = {part.__name__: part for part in [backlog, backup, adaptive, soak, workers, jobs]}
 
 if __name__ == "__main__":
     if len(sys.argv) != 2 or sys.argv[1] not in PARTS:
