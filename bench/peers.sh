@@ -30,7 +30,7 @@ fi
 
 mkdir -p target/peers/bullmq
 cp breadth/package.json breadth/package-lock.json target/peers/bullmq
-npm ci --prefix target/peers/bullmq --omit=dev --engine-strict --ignore-scripts --no-audit --no-fund
+npm ci --prefix target/peers/bullmq --engine-strict --ignore-scripts --no-audit --no-fund
 
 if [[ ! -x target/peers/python/bin/pip ]]; then
   python3 -m venv target/peers/python

@@ -16,7 +16,7 @@ import contenders
 import gaps
 import report
 import turns
-from contenders import Build
+from contenders import HERE, NODE_DRIVER, Build
 from rows import ROWS, Row
 from servers import PEERS
 
@@ -38,6 +38,12 @@ def _parser() -> argparse.ArgumentParser:
         action="append",
         type=Path,
         help="measure_paths; once, or for each PROGRAM (default: in examples/ beside it)",
+    )
+    option(
+        "--node",
+        action="append",
+        type=Path,
+        help="from `cargo x typescript --install`; once, or for each (default: target/node-package)",
     )
     option("--only", default="", metavar="PATTERN", help="a regular expression for names of rows")
     option("--list", action="store_true", help="print the names of the rows")
@@ -86,14 +92,20 @@ def _builds(arguments: argparse.Namespace, rows: list[Row]) -> list[Build]:
     pythons = _for_each(arguments.python, [Path(sys.executable)] * len(binaries), "--python")
     beside = [binary.parent / "examples/measure_paths" for binary in binaries]
     examples = _for_each(arguments.example, beside, "--example")
-    needs_examples = any(row.interface == "rust" for row in rows)
-    for file in binaries + pythons + (examples if needs_examples else []):
+    installed = HERE.parents[1] / "target/node-package"
+    projects = _for_each(arguments.node, [installed] * len(binaries), "--node")
+    needed = binaries + pythons
+    if any(row.interface == "rust" for row in rows):
+        needed += examples
+    if any(row.interface == "node" for row in rows):
+        needed += [project / NODE_DRIVER for project in projects]
+    for file in needed:
         if not file.is_file():
             raise ValueError(f"{file} does not exist")
     return [
-        Build(f"{number}:{binary.parent.name}/{binary.name}", binary, python, example)
-        for number, (binary, python, example) in enumerate(
-            zip(binaries, pythons, examples, strict=True), 1
+        Build(f"{number}:{binary.parent.name}/{binary.name}", binary, python, example, project)
+        for number, (binary, python, example, project) in enumerate(
+            zip(binaries, pythons, examples, projects, strict=True), 1
         )
     ]
 

@@ -11,6 +11,7 @@ from rows import Interface
 from servers import PEERS, Servers, cluster, nats, rabbitmq, valkey
 
 HERE = Path(__file__).resolve().parent
+NODE_DRIVER = "bench/node/driver.ts"
 _PEERS_PYTHON = PEERS / "python/bin/python"
 _MODULES = {"asyncio": "asyncio_api", "blocking": "blocking_api", "cli": "command_line"}
 
@@ -39,6 +40,8 @@ class Build:
     """Has the wheel of this build, and Celery."""
     example: Path
     """`measure_paths` of this build."""
+    node_project: Path
+    """Has the npm package of this build, and the copy of `bench/node` that imports it."""
 
     def contender(self, interface: Interface) -> Contender:
         def start(stack: ExitStack) -> Servers:
@@ -47,6 +50,11 @@ class Build:
         def rust(load: Load) -> Command:
             return [self.example, *(f"{name}={value}" for name, value in asdict(load).items())]
 
+        def node(load: Load) -> Command:
+            return ["node", self.node_project / NODE_DRIVER, json.dumps(asdict(load))]
+
+        if interface == "node":
+            return Contender(self.name, start, node, _python(self.python, "fixture"))
         if interface == "sqs":
             return Contender(f"{self.name} with SQS", start, _python(_PEERS_PYTHON, "sqs"))
         if interface == "celery":

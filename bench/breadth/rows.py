@@ -10,10 +10,10 @@ from typing import Literal
 
 from load import KEY_FOR_EACH, Load, Work
 
-Interface = Literal["rust", "asyncio", "blocking", "cli", "celery", "sqs"]
+Interface = Literal["rust", "asyncio", "blocking", "node", "cli", "celery", "sqs"]
 Figure = Literal["rate", "latency", "server CPU", "CPU"]
 
-LIBRARIES: tuple[Interface, ...] = ("rust", "asyncio", "blocking")
+LIBRARIES: tuple[Interface, ...] = ("rust", "asyncio", "blocking", "node")
 CONCURRENT: tuple[Interface, ...] = ("rust", "asyncio")
 BULLMQ = ("bullmq-always", "bullmq-everysec")
 NATS = ("nats-always", "nats-default")
@@ -65,6 +65,9 @@ def _workers() -> Iterator[Row]:
         ("asyncio", 256): 2.5,
         ("blocking", 16): 1.5,
         ("rust", 16): 10,
+        ("node", 1): 2,
+        ("node", 16): 3,
+        ("node", 256): 4,
     }
     for slots, count in {1: 1_500, 16: 10_000, 256: 15_000}.items():
         for interface in LIBRARIES:
@@ -74,6 +77,7 @@ def _workers() -> Iterator[Row]:
             yield Row("worker", interface, f"slots-{slots}", load, BULLMQ, targets)
     yield Row("worker", "asyncio", "typed", Load("typed", 5_000, 16), BULLMQ)
     yield Row("worker", "blocking", "typed", Load("typed", 5_000, 16), BULLMQ)
+    yield Row("worker", "node", "typed", Load("typed", 5_000, 16), BULLMQ)
     yield Row("worker", "cli", "exec", Load("worker", 300, 8))
 
 
@@ -82,7 +86,8 @@ def _sends() -> Iterator[Row]:
     for interface in LIBRARIES:
         peers = BULLMQ + _nats(interface)
         yield Row("send", interface, "singly", Load("send", 2_000), peers, singly)
-        yield Row("send", interface, "bulk", Load("enqueue", 30_000), peers)
+        bulk = (Target("rate", 5, "bullmq-everysec"),) if interface == "node" else ()
+        yield Row("send", interface, "bulk", Load("enqueue", 30_000), peers, bulk)
     yield Row("send", "cli", "singly", Load("send", 20))
     yield Row("send", "cli", "bulk", Load("enqueue", 30_000))
 
