@@ -4,7 +4,7 @@ on:
   schedule:
     - cron: "17 5 * * 1"
   pull_request:
-    paths: [Cargo.lock, crates/python/Cargo.lock, deny.toml]
+    paths: [Cargo.lock, crates/node/Cargo.lock, crates/python/Cargo.lock, deny.toml]
   workflow_call:
 
 permissions:
@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 15
     strategy:
       matrix:
-        manifest: [Cargo.toml, crates/python/Cargo.toml]
+        manifest: [Cargo.toml, crates/node/Cargo.toml, crates/python/Cargo.toml]
     steps:
       - uses: actions/checkout@v5
       - uses: EmbarkStudios/cargo-deny-action@v2

@@ -31,6 +31,9 @@ jobs:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update -q && apt-get install -q -y --no-install-recommends umoci python3-venv
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: cargo x package
       - name: Collect the parts, which must have the version of the tag
         run: |
@@ -64,6 +67,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: pip install -c crates/python/requirements.txt cargo-zigbuild maturin ziglang
       - run: rustup target add ${{ matrix.target }}
       - run: packaging/build-for ${{ matrix.target }} parts
@@ -76,6 +82,12 @@ jobs:
         run: |
           pip install --no-index --find-links parts 'swarmmq[server]'
           python -c 'import swarmmq, swarmmq.testing as it; swarmmq.connect(it.Cluster().url).producer().send("a", "x")'
+      - name: Run a job with the npm packages
+        if: matrix.libc != 'musllinux_1_2'
+        run: |
+          node crates/node/scripts/pack.ts trial --addon parts/*.node
+          cp parts/swarmmq-server-*.tgz trial
+          packaging/try-install npm trial
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.target }}
@@ -88,10 +100,20 @@ jobs:
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: actions/download-artifact@v5
         with:
           merge-multiple: true
-      - run: |
+          path: parts
+      - working-directory: parts
+        run: |
+          addons=()
+          for file in *.node; do addons+=(--addon "${file%.node}=$file"); done
+          node ../crates/node/scripts/pack.ts . "${addons[@]}"
+          rm -- *.node
           sums=$(sha256sum -- *)
           echo "$sums" >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --draft --verify-tag \

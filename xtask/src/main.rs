@@ -11,7 +11,7 @@
 //! * `attack` and `fuzz`: hostile clients and hostile input.
 //! * `pages` and `book`: run the commands of the operator's pages, and build the site.
 //! * `observe`: checks the dashboard, metrics, alerts and spans.
-//! * `python`: builds and tests the Python package.
+//! * `python` and `typescript`: build and test the packages of those languages.
 //! * `upgrade`: takes a cluster from the latest release to this source tree, and back.
 //! * `package`: makes what people install.
 
@@ -32,6 +32,7 @@ mod soak;
 mod sqs;
 mod step;
 mod tidy;
+mod typescript;
 mod upgrade;
 
 use std::{
@@ -65,8 +66,9 @@ commands:
   observe       check dashboard, metrics, alerts and spans with a browser and other tools; needs root
   sqs ARGS      check the SQS front end with boto3, Celery and the tests of moto; needs root
   python ARGS   build the Python package, check its types, and test it with real nodes
+  typescript    the same for the npm package
   upgrade ARGS  take five nodes under load from the latest release to this source tree, and back
-  package       make archive, Debian package, image, wheels and chart, and try each
+  package       make archive, Debian package, image, wheels, npm packages and chart, and try each
 ";
 
 fn main() -> ExitCode {
@@ -106,6 +108,7 @@ fn main() -> ExitCode {
         ["soak", rest @ ..] => soak::run(rest),
         ["sqs", rest @ ..] => sqs::run(rest),
         ["python", rest @ ..] => python::run(rest),
+        ["typescript", rest @ ..] => typescript::run(rest),
         ["observe", rest @ ..] => observe::run(rest),
         ["upgrade", "--help" | "-h"] => {
             print!("{}", upgrade::USAGE);

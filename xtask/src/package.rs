@@ -1,8 +1,8 @@
 //! `cargo x package`: makes everything that people install, from one program, and tries each part.
 //!
-//! An archive, a Debian package, a container image without a container engine, and two Python
-//! wheels; checksums of all. `cargo x pages` runs package, image and chart under systemd and
-//! Kubernetes. `packaging/` has what goes into them.
+//! An archive, a Debian package, a container image without a container engine, Python wheels and
+//! npm packages; checksums of all. `cargo x pages` runs package, image and chart under
+//! systemd and Kubernetes. `packaging/` has what goes into them.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::{python, root, step};
+use crate::{python, root, step, typescript};
 
 pub(crate) const USAGE: &str = "\
 usage: cargo x package [--quick | --short]
@@ -19,7 +19,8 @@ usage: cargo x package [--quick | --short]
   --quick  packs the release build, which is larger and slower than what is shipped; for tests
   --short  packs the build of the tests, and only as archive and Debian package
 
-The parts are in target/package. A part whose tool is missing (dpkg-deb, umoci, python3) is skipped.
+The parts are in target/package. A part whose tool is missing (dpkg-deb, umoci, python3,
+micromamba, node) is skipped.
 ";
 
 /// User of the process in a container.
@@ -31,6 +32,9 @@ const IMAGE_BYTES_MAX: u64 = 20_000_000;
 
 /// Cargo's profile for tests, whose program is too large for an image.
 const TEST_PROFILE: &str = "test";
+
+/// The wheel of the last one also serves all later versions. `packaging/build-for` has them too.
+const FREE_THREADED: [&str; 2] = ["python3.14t", "python3.15t"];
 
 const CLIENT_WHEEL: &str = "wheel of the client";
 
@@ -64,12 +68,14 @@ pub(crate) fn run(arguments: &[&str]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let parts: [(&str, &str, Make<'_>); 6] = [
+    let parts: [(&str, &str, Make<'_>); 8] = [
         ("archive", "tar", &archive),
         ("Debian package", "dpkg-deb", &debian_package),
         ("image", "umoci", &image),
         ("wheel of the server", "python3", &server_wheel),
         (CLIENT_WHEEL, "python3", &|build| client_wheel(build, profile)),
+        ("free-threaded wheels", "micromamba", &|build| free_threaded_wheels(build, profile)),
+        ("npm packages", "node", &|build| npm_packages(build, profile)),
         ("chart", "tar", &chart),
     ];
     let (mut passed, mut failed) = (0, 0);
@@ -327,9 +333,30 @@ fn server_wheel(build: &Build) -> Result<PathBuf, String> {
 }
 
 fn client_wheel(build: &Build, profile: &str) -> Result<PathBuf, String> {
-    let path = python::build_wheel(profile, &build.out)?;
-    python::first_message(&build.out)?;
+    let path = python::build_wheel(profile, &build.out, None)?;
+    try_install("wheel", &build.out)?;
     Ok(path)
+}
+
+/// The stable interface that the other wheel uses does not exist without the interpreter lock.
+fn free_threaded_wheels(build: &Build, profile: &str) -> Result<PathBuf, String> {
+    for interpreter in FREE_THREADED {
+        python::build_wheel(profile, &build.out, Some(interpreter))?;
+    }
+    try_install("free-threaded", &build.out)?;
+    Ok(build.out.clone())
+}
+
+/// Installs packages of the folder `packages` into an empty directory, and runs a job there.
+pub(crate) fn try_install(kind: &str, packages: &Path) -> Result<(), String> {
+    step::execute(step::from_shell(root().join("packaging/try-install")).arg(kind).arg(packages))
+}
+
+/// The client, and a package that brings the program. Returns the first.
+fn npm_packages(build: &Build, profile: &str) -> Result<PathBuf, String> {
+    let packed = typescript::pack(&build.program, profile, &build.out)?;
+    try_install("npm", &build.out)?;
+    packed.into_iter().next().ok_or_else(|| "no package was packed".to_owned())
 }
 
 /// The chart for Kubernetes. `cargo x pages` installs it.

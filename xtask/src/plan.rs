@@ -26,7 +26,7 @@ line of `tests` can instead have `some`, and then their crates.
   --full GROUPS    run these in full, whatever has changed
   --only GROUPS    run these in full, and no others
 
-GROUPS is `all`, or some of tests,nodes,sim,pages,observe,python,sqs,package.
+GROUPS is `all`, or some of tests,nodes,sim,pages,observe,python,typescript,sqs,package.
 ";
 
 /// How much of a group runs.
@@ -60,7 +60,7 @@ const COMMON_PATHS: &[&str] = &[".ci/run", "xtask/src/step.rs"];
 
 /// The groups after `sim` need foreign programs, and rarely find a fault of the core. So only their
 /// own files select them.
-const GROUPS: [Group; 7] = [
+const GROUPS: [Group; 8] = [
     Group {
         name: "nodes",
         by_default: Extent::Full,
@@ -137,6 +137,26 @@ const GROUPS: [Group; 7] = [
         ],
     },
     Group {
+        name: "typescript",
+        by_default: Extent::Short,
+        in_check: Extent::Short,
+        crates: &[],
+        paths: &[
+            "README.md",
+            "bench/breadth/drivers/",
+            "bench/node/",
+            "crates/client/src/",
+            "crates/node/",
+            "docs/guides/move-from-bullmq.md",
+            "docs/guides/typescript.md",
+            "docs/reference/typescript.md",
+            "examples/fastify/",
+            "examples/nestjs/",
+            "examples/shop/",
+            "xtask/src/typescript",
+        ],
+    },
+    Group {
         name: "sqs",
         by_default: Extent::Short,
         in_check: Extent::Short,
@@ -163,6 +183,9 @@ const GROUPS: [Group; 7] = [
             "Cargo.lock",
             "Cargo.toml",
             "crates/cli/src/swarmmq.service",
+            "crates/node/Cargo.",
+            "crates/node/package",
+            "crates/node/scripts/",
             "crates/python/Cargo.",
             "crates/python/pyproject.toml",
             "packaging/",
@@ -253,7 +276,7 @@ pub(crate) fn run(words: &[&str]) -> ExitCode {
         Ok(plan) => {
             for (name, Decision { extent, reason }) in plan {
                 let extent = format!("{extent:?}").to_lowercase();
-                println!("{name:<8} {extent:<6} {reason}");
+                println!("{name:<10} {extent:<6} {reason}");
             }
             ExitCode::SUCCESS
         }
@@ -344,7 +367,7 @@ mod tests {
             ("fuzz/src/main.rs", "tests:Some sim"),
             ("packaging/chart/values.yaml", "tests pages package"),
             ("Cargo.lock", "tests nodes sim package"),
-            (".ci/run", "tests nodes sim pages observe python sqs package"),
+            (".ci/run", "tests nodes sim pages observe python typescript sqs package"),
         ] {
             assert_eq!(plan(&[], Some(&[file])), expected, "{file}");
         }
@@ -361,12 +384,15 @@ mod tests {
 
     #[test]
     fn without_a_base_the_core_runs_in_full_and_packaging_does_not_run() {
-        assert_eq!(plan(&[], None), "tests nodes sim observe:Short python:Short sqs:Short");
+        assert_eq!(
+            plan(&[], None),
+            "tests nodes sim observe:Short python:Short typescript:Short sqs:Short"
+        );
     }
 
     #[test]
     fn named_groups_run_in_full() {
-        let all = "tests nodes sim pages observe python sqs package";
+        let all = "tests nodes sim pages observe python typescript sqs package";
         assert_eq!(plan(&["--full", "sqs,pages"], Some(&[])), "pages sqs");
         assert_eq!(plan(&["--full", "all"], Some(&[])), all);
         assert_eq!(plan(&["--only", "sqs"], Some(&[".ci/run"])), "sqs");

@@ -6,16 +6,19 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, ExitCode},
-    time::{Duration, Instant},
 };
 
-use crate::{package, root, step};
+use crate::{
+    package::{self, try_install},
+    root,
+    step::{self, execute},
+};
 
 const USAGE: &str = "\
 usage: cargo x python [--short | --measure | WORD]
        cargo x python --rabbitmq [--programs N] [--seed S] [OPTIONS]
 
-  --short     the lints, one message, the shop and some tests of Celery, without optimization
+  --short     the lints, one job, the shop and some tests of Celery, without optimization
   --measure   measure the CPU time of a message instead, on a machine that does nothing else
   WORD        run only the tests whose names contain it, and no lints
   --rabbitmq  run seeded Kombu and Celery programs on RabbitMQ and on SwarmMQ, and compare the
@@ -36,15 +39,6 @@ const BUCKET: &str = "../cli/tests/real_nodes/bucket.py";
 const SHOP: &str = "../../examples/shop";
 const SHORT_TESTS: &str = "tests/test_kombu.py tests/test_shop.py \
                            tests/test_celery.py::test_the_program_of_the_guide_runs";
-
-/// The target for an empty environment: from the built wheels to the first message.
-const FIRST_MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
-const FIRST_MESSAGE: &str = "
-import swarmmq, swarmmq.testing
-with swarmmq.testing.Cluster() as cluster, swarmmq.connect(cluster.url) as client:
-    client.producer().send('a', 'first')
-    assert client.subscribe('a').receive(30).body == b'first'
-";
 
 /// Runs the command.
 pub(crate) fn run(words: &[&str]) -> ExitCode {
@@ -90,22 +84,27 @@ fn check(word: Option<&str>) -> Result<(), String> {
         Some("--measure") => python("-P measure.py"),
         Some("--short") => {
             lint(&tools)?;
-            first_message(&wheels)?;
+            try_install("wheel", &wheels)?;
             python(&format!("{tests} {SHORT_TESTS}"))
         }
         Some(word) => python(&format!("{tests} -k {word}")),
         None => {
             lint(&tools)?;
-            first_message(&wheels)?;
+            try_install("wheel", &wheels)?;
             python(tests)
         }
     }
 }
 
+/// An environment with the package, for the tests of other languages.
+pub(crate) fn environment(binary: &Path, profile: &str) -> Result<PathBuf, String> {
+    install(binary, profile, &folder().join("wheels"))
+}
+
 /// Builds both wheels, and installs them beside the tools. Returns that environment.
 fn install(binary: &Path, profile: &str, wheels: &Path) -> Result<PathBuf, String> {
     package::server_wheel_of(binary, wheels)?;
-    build_wheel(profile, wheels)?;
+    build_wheel(profile, wheels, None)?;
     let tools = folder().join("tools");
     execute(python_of(&tools).args("-m pip install -q -r requirements.txt".split(' ')))?;
     let install = "-m pip install -q --force-reinstall --no-index swarmmq[server] --find-links";
@@ -150,8 +149,14 @@ fn lint(tools: &Path) -> Result<(), String> {
     execute(python_of(tools).args(stubtest).current_dir(folder()))
 }
 
-/// Builds the wheel of the package into `out`, and returns its file.
-pub(crate) fn build_wheel(profile: &str, out: &Path) -> Result<PathBuf, String> {
+/// Builds a wheel of the package into `out`, and returns the first file of such wheels there.
+///
+/// * `interpreter`: a name that maturin knows. `None`: all from 3.11 on that have the lock.
+pub(crate) fn build_wheel(
+    profile: &str,
+    out: &Path,
+    interpreter: Option<&str>,
+) -> Result<PathBuf, String> {
     let failed = |error: std::io::Error| format!("{}: {error}", folder().display());
     fs::create_dir_all(folder()).map_err(failed)?;
     // `.ci/run` runs `package` and `python` side by side.
@@ -164,29 +169,14 @@ pub(crate) fn build_wheel(profile: &str, out: &Path) -> Result<PathBuf, String> 
     execute(python_of(&tools).args("-m pip install -q -c requirements.txt maturin".split(' ')))?;
     let mut maturin = step::from_shell(tools.join("bin/maturin"));
     maturin.args(["build", "--locked", "--profile", profile, "--out"]).arg(out);
-    execute(in_package(&mut maturin).arg("--interpreter").arg(tools.join("bin/python")))?;
+    let interpreter = interpreter.map_or_else(|| tools.join("bin/python"), PathBuf::from);
+    execute(in_package(&mut maturin).arg("--interpreter").arg(interpreter))?;
     let mut files = fs::read_dir(out).map_err(failed)?.flatten();
     let wheel = files.find(|file| {
         let name = file.file_name().to_string_lossy().into_owned();
         name.starts_with("swarmmq-") && name.ends_with(".whl")
     });
     wheel.map(|file| file.path()).ok_or_else(|| "maturin has written no wheel".to_owned())
-}
-
-/// Installs the two wheels of `wheels` into an empty environment, and sends a message there.
-pub(crate) fn first_message(wheels: &Path) -> Result<(), String> {
-    let (environment, began) = (wheels.join("venv"), Instant::now());
-    execute(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment))?;
-    let install = ["-m", "pip", "install", "-q", "--no-index", "swarmmq[server]", "--find-links"];
-    execute(python_of(&environment).args(install).arg(wheels))?;
-    execute(python_of(&environment).args(["-P", "-c", FIRST_MESSAGE]))?;
-    let took = began.elapsed();
-    println!("from the wheels to the first message: {took:.1?}");
-    fs::remove_dir_all(&environment).map_err(|error| error.to_string())?;
-    if took > FIRST_MESSAGE_TIME_MAX {
-        return Err(format!("the first message took longer than {FIRST_MESSAGE_TIME_MAX:?}"));
-    }
-    Ok(())
 }
 
 fn folder() -> PathBuf {
@@ -208,14 +198,4 @@ fn in_package(command: &mut Command) -> &mut Command {
         .env("PIP_DISABLE_PIP_VERSION_CHECK", "1")
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("RUFF_NO_CACHE", "true")
-}
-
-fn execute(command: &mut Command) -> Result<(), String> {
-    let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
-    let shown = format!("{} {}", command.get_program().display(), words.join(" "));
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("FAILED {shown}: {status}")),
-        Err(error) => Err(format!("cannot run {shown}: {error}")),
-    }
 }

@@ -58,8 +58,7 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
     if arguments != ["--short"] {
         return run_tool("swarmmq-sim", arguments);
     }
-    // A test among the targets gives the dependencies the features that they have in `cargo test`.
-    let built = cargo(&["build", "--workspace", "--bin", "swarmmq-sim", "--test", "real_nodes"]);
+    let built = build_as_tests(&["--bin", "swarmmq-sim"]);
     if built != ExitCode::SUCCESS {
         return built;
     }
@@ -68,12 +67,26 @@ pub(crate) fn simulate(arguments: &[&str]) -> ExitCode {
     )
 }
 
+/// Builds the binaries that cargo's options `targets` select, with the crates of the tests.
+fn build_as_tests(targets: &[&str]) -> ExitCode {
+    // A test among the targets gives the dependencies the features that they have in `cargo test`.
+    cargo(&[&["build", "--quiet", "--workspace", "--test", "real_nodes"], targets].concat())
+}
+
+/// Whether the build of the tests is fast enough for the tools, as `.ci/run` makes it.
+fn shares_test_build() -> bool {
+    std::env::var_os("SWARMMQ_TOOLS_AS_TESTS").is_some()
+}
+
 /// Builds the optimized binaries of the checks that cargo's options `targets` select.
 ///
 /// Features count for all packages that are named together. So the simulator, the fuzzer and a
 /// `swarmmq` for the lab use one build of the engine, in which bugs can be planted. They are kept
 /// apart from `target/release`, from where people install.
 pub(crate) fn build_tools(targets: &[&str]) -> ExitCode {
+    if shares_test_build() {
+        return build_as_tests(targets);
+    }
     let mut cargo = cargo_into(&target().join("checks"));
     cargo.args(["build", "--release", "--locked", "--quiet"]).args(targets);
     exit_code_of(cargo.args(["-p", "swarmmq-cli", "-p", "swarmmq-sim", "-p", "swarmmq-fuzz"]))
@@ -81,7 +94,7 @@ pub(crate) fn build_tools(targets: &[&str]) -> ExitCode {
 
 /// The path of a binary of [`build_tools`].
 pub(crate) fn tool(name: &str) -> PathBuf {
-    target().join("checks/release").join(name)
+    target().join(if shares_test_build() { "debug" } else { "checks/release" }).join(name)
 }
 
 /// Cargo that puts its binaries below `directory`, and shares compiled crates with other builds.
@@ -198,6 +211,17 @@ pub(crate) fn from_shell(program: impl AsRef<OsStr>) -> Command {
         }
     }
     command
+}
+
+/// Runs a command. `Err`: which one has failed.
+pub(crate) fn execute(command: &mut Command) -> Result<(), String> {
+    let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
+    let shown = format!("{} {}", command.get_program().display(), words.join(" "));
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("FAILED {shown}: {status}")),
+        Err(error) => Err(format!("cannot run {shown}: {error}")),
+    }
 }
 
 /// Runs a command in the workspace root.

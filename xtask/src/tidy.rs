@@ -18,7 +18,7 @@ use std::{
 };
 
 /// Directories without source files: build output, version control, local clusters.
-const FOLDERS_SKIPPED: &[&str] = &["target", ".git", ".swarmmq"];
+const FOLDERS_SKIPPED: &[&str] = &["target", "node_modules", ".git", ".swarmmq"];
 
 /// A violation of a rule, and where it is.
 #[derive(Clone, Debug, PartialEq, Eq)]

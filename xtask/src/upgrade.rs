@@ -172,6 +172,7 @@ fn build(source: &Path, name: &str) -> Result<PathBuf, String> {
     // Cargo would take these crates for those of this tree, and overwrite their builds. It keeps
     // the crates of a workspace apart if they are compiled through a wrapper.
     cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
+    cargo.env_remove("CARGO_PROFILE_DEV_OPT_LEVEL");
     cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
     succeed(cargo.env("SWARMMQ_COMMIT", name).current_dir(source))?;
     let program = place().join(name);

@@ -13,7 +13,7 @@ runs:
         echo "home=${CARGO_HOME:-$HOME/.cargo}" >>"$GITHUB_OUTPUT"
     - uses: actions/cache@v5
       with:
-        key: ${{ github.job }}-${{ runner.arch }}-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.*', 'crates/python/Cargo.*', '.cargo/config.toml', 'baseline/SHA256SUMS') }}
+        key: ${{ github.job }}-${{ runner.arch }}-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.*', 'crates/node/Cargo.*', 'crates/python/Cargo.*', '.cargo/config.toml', 'baseline/SHA256SUMS') }}
         path: |
           ${{ steps.rust.outputs.home }}/registry
           target/*/build/*

@@ -18,6 +18,7 @@ const MAY_BE_ASYNC: &[&str] = &[
     "backup",
     "sqs",
     "exchange",
+    "node",
     "python",
     "operate",
     "dump",
