@@ -213,6 +213,16 @@ impl Cluster {
     }
 }
 
+/// Keeps the keys of a new directory out of git. One that exists may hold other files too.
+pub(crate) fn create_directory(directory: &Path) -> Outcomes<()> {
+    if directory.is_dir() {
+        return Ok(());
+    }
+    fs::create_dir_all(directory)
+        .and_then(|()| fs::write(directory.join(".gitignore"), "*\n"))
+        .map_err(|error| local(directory, &error))
+}
+
 fn describe(directory: &Path, id: u16, base: u16) -> Node {
     let port = |offset: u16| format!("127.0.0.1:{}", base + offset);
     let folder = directory.join(format!("node-{id}"));
@@ -329,6 +339,15 @@ async fn check_keys(backup: Backup<'_>, stored: Option<&Roster>) -> Outcomes<()>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn git_ignores_a_new_directory_but_not_one_that_the_user_has_made() {
+        let project = tempfile::tempdir().unwrap();
+        create_directory(project.path()).unwrap();
+        assert!(!project.path().join(".gitignore").exists());
+        create_directory(&project.path().join(".swarmmq")).unwrap();
+        assert_eq!(fs::read_to_string(project.path().join(".swarmmq/.gitignore")).unwrap(), "*\n");
+    }
 
     #[test]
     fn cluster_json_has_the_documented_fields() {

@@ -1,6 +1,6 @@
 //! Starts and stops a local cluster and its nodes, and adds and forgets nodes.
 
-use std::{collections::BTreeMap, fs, path::Path, time::Instant};
+use std::{collections::BTreeMap, path::Path, time::Instant};
 
 use rustix::process::Signal;
 use swarmmq_operate::{
@@ -10,7 +10,7 @@ use swarmmq_operate::{
 use swarmmq_protocol::{id::Zone, limits::NODES_MAX};
 
 use crate::{
-    creation::{Make, has_roles, has_zone, refuse_leftovers},
+    creation::{Make, create_directory, has_roles, has_zone, refuse_leftovers},
     directory::{self, Cluster, existing, local, lock},
     front_end,
     health::{wait_member, wait_settled},
@@ -50,7 +50,7 @@ pub fn up(
             "add store to the roles of node 1",
         ));
     }
-    fs::create_dir_all(directory).map_err(|error| local(directory, &error))?;
+    create_directory(directory)?;
     let directory = &directory.canonicalize().map_err(|error| local(directory, &error))?;
     let lock = lock(directory)?;
     let (mut cluster, _ports) = if Cluster::path(directory).exists() {
