@@ -3,7 +3,7 @@
 import { call, callFor } from "./bridge.ts";
 import { dateOf, encodePlace, placeOf } from "./job-handle.ts";
 import { headersOf, part } from "./message.ts";
-import { encodeNewMessage, optionsOf, prepare } from "./new-message.ts";
+import { copyOf, encodeNewMessage, optionsOf, prepare } from "./new-message.ts";
 import type {
   AddressOptions,
   DeleteOptions,
@@ -204,10 +204,11 @@ export class Administration {
     message: NewMessage,
     options?: ScheduleOptions,
   ): Promise<ScheduleInfo> {
-    await prepare([message]);
+    const copy = copyOf(message);
+    await prepare([copy]);
     const rules = optionsOf(options);
     return scheduleOf(
-      await this.#call("setSchedule", name, expression, encodeNewMessage(message), rules),
+      await this.#call("setSchedule", name, expression, encodeNewMessage(copy), rules),
     );
   }
 

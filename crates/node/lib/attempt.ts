@@ -3,11 +3,13 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 
 import { acknowledge, call, callFor, collected, data } from "./bridge.ts";
-import { FailedError, InvalidError } from "./errors.ts";
+import { FailedError, InvalidError, LeaseLostError } from "./errors.ts";
 import { HandIns } from "./hand-ins.ts";
+import { warn } from "./log.ts";
 import { Message, part } from "./message.ts";
 import {
   callbacksOf,
+  copyOf,
   encodeCallbacks,
   encodeMessage,
   encodeNewMessage,
@@ -38,6 +40,7 @@ export class Attempt extends Message {
   readonly #session: Session;
   readonly #held: ObjectId;
   #handIns: HandIns | undefined;
+  #isOver = false;
 
   static {
     heldOf = (attempt) => attempt.#held;
@@ -89,11 +92,12 @@ export class Attempt extends Message {
   /** Hands in a whole batch as follow-ups. Resolves to its id. */
   sendBatch(messages: Iterable<NewMessage>, callbacks?: Callbacks): Promise<string> {
     return this.handIn(async () => {
-      const jobs = [...listOf(messages)];
-      await prepare([...jobs, ...callbacksOf(callbacks)]);
+      const jobs = Array.from(listOf(messages), copyOf);
+      const pair = callbacksOf(callbacks);
+      await prepare([...jobs, ...pair]);
       return await this.#session.tracing.send("_batch", (context) => {
         const encoded = jobs.map((job) => encodeNewMessage(job, context));
-        return call("followUpBatch", [this.#held, encoded, encodeCallbacks(callbacks, context)]);
+        return call("followUpBatch", [this.#held, encoded, encodeCallbacks(pair, context)]);
       });
     });
   }
@@ -150,12 +154,26 @@ export class Attempt extends Message {
 
   /** @internal `work` must not throw. */
   track<T>(work: () => Promise<T>): Promise<T> {
-    return (this.#handIns ??= new HandIns()).add(work());
+    const handIns = (this.#handIns ??= new HandIns());
+    if (!this.#isOver) return handIns.add(work());
+    const why =
+      `job ${this.id} of ${this.address} has ended before this call, so nothing was stored; ` +
+      "await follow-ups, steps and progress within the handler";
+    warn(why);
+    return handIns.add(Promise.reject(new LeaseLostError(why, "lease_lost")));
   }
 
-  /** @internal See {@link HandIns.finish}. `undefined`: there are none. */
+  /**
+   * @internal Waits for what was handed in, and takes nothing more. Rejects with a failure that the
+   * handler has not asked for. `undefined`: there is nothing to wait for.
+   */
   finishHandIns(): Promise<void> | undefined {
-    return this.#handIns?.finish();
+    const end = (): void => {
+      this.#isOver = true;
+    };
+    if (this.#handIns) return this.#handIns.finish(end);
+    end();
+    return undefined;
   }
 }
 
@@ -184,6 +202,7 @@ export class Received extends Attempt {
 
   /** Acknowledges the message for this group, and stores its follow-ups and its result. */
   async ack(): Promise<void> {
+    this.#refuseIfSettled();
     const handIns = this.finishHandIns();
     if (handIns) await handIns;
     await acknowledge(heldOf(this));
@@ -213,7 +232,13 @@ export class Received extends Attempt {
     return await this.#session.tracing.process(this, this.#consumer.group, work);
   }
 
+  #refuseIfSettled(): void {
+    if (this.#unsettled.id !== undefined) return;
+    throw new LeaseLostError(`message ${this.id} is settled already`, "lease_lost");
+  }
+
   async #settle(verdict: unknown): Promise<void> {
+    this.#refuseIfSettled();
     await call("settle", [heldOf(this), verdict]);
     this.#unsettled.id = undefined;
   }

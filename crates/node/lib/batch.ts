@@ -2,7 +2,7 @@
 
 import { call, collected, forget } from "./bridge.ts";
 import { JobFailedError } from "./errors.ts";
-import { encodeNewMessage, prepare } from "./new-message.ts";
+import { copyOf, encodeNewMessage, prepare } from "./new-message.ts";
 import type { NewMessage } from "./options.ts";
 import type { Session } from "./session.ts";
 import type { ObjectId } from "./verbs.ts";
@@ -48,7 +48,8 @@ export class Batch implements Disposable {
     return sending;
   }
 
-  async #send(message: NewMessage): Promise<void> {
+  async #send(given: NewMessage): Promise<void> {
+    const message = copyOf(given);
     await prepare([message]);
     await this.#session.tracing.send(message.address, (context) =>
       call("sendInBatch", [this.#object, encodeNewMessage(message, context)]),

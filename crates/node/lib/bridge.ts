@@ -8,7 +8,7 @@ import { performance } from "node:perf_hooks";
 import timers from "node:timers";
 import { isUint8Array } from "node:util/types";
 
-import { InvalidError } from "./errors.ts";
+import { InvalidError, SwarmMqError } from "./errors.ts";
 import { errorOf, type Failure } from "./failures.ts";
 import { stringify, Unencodable } from "./json.ts";
 import { warn } from "./log.ts";
@@ -79,7 +79,9 @@ export function data(value: unknown, what: string): Range {
 }
 
 export function describe(value: unknown): string {
-  return value === null || value === undefined ? String(value) : `of the type ${typeof value}`;
+  if (value === null || value === undefined) return String(value);
+  const tag = Object.prototype.toString.call(value).slice("[object ".length, -1);
+  return `of the type ${typeof value === "object" && tag !== "Object" ? tag : typeof value}`;
 }
 
 function reserve(bytes: number): void {
@@ -102,11 +104,26 @@ function asItIs<T>(value: T): T {
 }
 
 /** Rejects with the reason of `signal`, unless the call has ended before Rust learns of that. */
-export function callFor<V extends Verb, T>(
+export async function callFor<V extends Verb, T>(
   verb: V,
   args: readonly unknown[],
   decoder: Decoder<V, T>,
   signal?: AbortSignal,
+): Promise<T> {
+  try {
+    return await startAndWait(verb, args, decoder, signal);
+  } catch (error) {
+    // Only here does the stack have the callers that await the result.
+    if (error instanceof SwarmMqError && error !== signal?.reason) Error.captureStackTrace(error);
+    throw error;
+  }
+}
+
+function startAndWait<V extends Verb, T>(
+  verb: V,
+  args: readonly unknown[],
+  decoder: Decoder<V, T>,
+  signal: AbortSignal | undefined,
 ): Promise<T> {
   return new Promise((resolve, reject) => {
     checkSignal(signal);
@@ -169,7 +186,7 @@ function releaseAcknowledgements(): void {
   addLine("");
 }
 
-/** Waits until the calls so far have crossed. The event loop has a turn meanwhile if that is due. */
+/** Waits until the calls so far have crossed, with a turn of the event loop if one is due. */
 export async function nextStep(): Promise<void> {
   await call("forget", [0]);
 }
@@ -206,6 +223,7 @@ function encodeArguments(args: readonly unknown[]): string {
   } catch (cause) {
     if (!(cause instanceof Unencodable)) throw cause;
     const name = cause.path.findLast((part) => typeof part === "string") ?? "an argument";
+    if (name === "signal") throw new InvalidError("there is no option `signal`");
     throw new InvalidError(`${name} cannot be ${cause.kind}`, "invalid_argument", { cause });
   }
 }

@@ -34,7 +34,7 @@ export class PartlySentError<T = unknown> extends UnknownOutcomeError {
  */
 export async function sendAll<Item, T>(
   items: Iterable<Item>,
-  bind: (item: Item) => NewMessage,
+  bind: (item: Item, index: number) => NewMessage,
   prepare: (chunk: NewMessage[]) => Promise<void>,
   send: (message: NewMessage) => Promise<T>,
 ): Promise<T[]> {
@@ -70,12 +70,13 @@ function hasFailed(outcome: PromiseSettledResult<unknown>): boolean {
 
 function* chunksOf<Item>(
   items: Iterable<Item>,
-  bind: (item: Item) => NewMessage,
+  bind: (item: Item, index: number) => NewMessage,
 ): Generator<NewMessage[]> {
   let chunk: NewMessage[] = [];
   let bytes = 0;
+  let count = 0;
   for (const item of items) {
-    const message = bind(item);
+    const message = bind(item, count++);
     chunk.push(message);
     bytes += message.body.length;
     if (chunk.length === CHUNK_MESSAGES || bytes >= CHUNK_BYTES) {

@@ -9,6 +9,7 @@ import { headersOf, Message, messagesOf, part } from "./message.ts";
 import { encodeMessage, listOf, optionsOf, refuseOthers, signalOf } from "./new-message.ts";
 import type {
   AbortOptions,
+  AsJson,
   Callbacks,
   ConnectOptions,
   Data,
@@ -98,11 +99,22 @@ export class Client extends Administration implements AsyncDisposable {
   }
 
   /** The typed jobs of an address. It sends nothing, and needs no closing. */
+  queue<Data = unknown, Result = unknown>(
+    address: string,
+    options?: Omit<QueueOptions<never, never>, "schema" | "resultSchema"> & {
+      schema?: undefined;
+      resultSchema?: undefined;
+    },
+  ): Queue<AsJson<Data>, AsJson<Result>, Data, Result>;
+  /** The same, with types from its schemas. */
   queue<Data = unknown, Result = unknown, Input = Data, Returned = Result>(
     address: string,
-    options?: QueueOptions<Data, Result, Input, Returned>,
-  ): Queue<Data, Result, Input, Returned> {
-    return new Queue(this.#session, () => this.#sharedProducer(), address, options);
+    options: QueueOptions<Data, Result, Input, Returned>,
+  ): Queue<Data, Result, Input, Returned>;
+  queue(address: string, options?: QueueOptions<unknown, unknown>): Queue {
+    const { deadline } = optionsOf(options);
+    const own = deadline === undefined ? undefined : this.producer({ deadline });
+    return new Queue(this.#session, () => own ?? this.#sharedProducer(), address, options);
   }
 
   #sharedProducer(): Producer {

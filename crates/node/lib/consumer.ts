@@ -56,13 +56,22 @@ export class Consumer implements AsyncIterable<Received>, AsyncDisposable {
     }
   }
 
-  /** Ends when the consumer or its client is closed. Leaving the loop does not close it. */
-  async *[Symbol.asyncIterator](): AsyncGenerator<Received, void, undefined> {
+  /**
+   * Yields each message, until the signal aborts, or the consumer or its client is closed. After
+   * the abort the body of a loop can still settle its message. Leaving the loop closes nothing.
+   */
+  async *messages(options?: AbortOptions): AsyncGenerator<Received, void, undefined> {
+    const signal = signalOf(options);
     try {
-      for (;;) yield await this.receive();
+      for (;;) yield await this.receive({ signal });
     } catch (error) {
-      if (!(error instanceof ClosedError)) throw error;
+      const isAborted = signal?.aborted === true && error === signal.reason;
+      if (!isAborted && !(error instanceof ClosedError)) throw error;
     }
+  }
+
+  [Symbol.asyncIterator](): AsyncGenerator<Received, void, undefined> {
+    return this.messages();
   }
 
   /**

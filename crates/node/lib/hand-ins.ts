@@ -36,12 +36,16 @@ export class HandIns {
     return watched;
   }
 
-  /** Waits for all, and throws the first failure that the handler has not asked for. */
-  async finish(): Promise<void> {
+  /**
+   * Waits for all, and throws the first failure that the handler has not asked for.
+   * @param onEnd Is called after the last one, before another could be added.
+   */
+  async finish(onEnd: () => void): Promise<void> {
     for (const watched of this.#all) {
       await Promise.prototype.then.call(watched, undefined, (error: unknown) => {
         if (!watched.isObserved) throw error;
       });
     }
+    onEnd();
   }
 }

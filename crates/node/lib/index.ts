@@ -18,6 +18,6 @@ export { Producer } from "./producer.ts";
 export { Puller } from "./puller.ts";
 export { type JobHandler, type NewJob, Queue, type QueueOptions } from "./queue.ts";
 export type * from "./results.ts";
-export type { Schema } from "./schema.ts";
+export { type Schema, SchemaError } from "./schema.ts";
 export { SentJob } from "./sent-job.ts";
 export { type Handler, Worker } from "./worker.ts";

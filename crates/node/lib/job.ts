@@ -5,8 +5,8 @@ import { inspect } from "node:util";
 import type { Attempt } from "./attempt.ts";
 import { DeadLetter, InvalidError } from "./errors.ts";
 import { decode, encode, Unencodable } from "./json.ts";
-import type { Callbacks, NewMessage, SendOptions } from "./options.ts";
-import { Mismatch } from "./schema.ts";
+import type { AsJson, Callbacks, NewMessage, SendOptions } from "./options.ts";
+import { SchemaError } from "./schema.ts";
 
 /** What a follow-up needs of its queue. */
 interface Target<Input> {
@@ -16,7 +16,7 @@ interface Target<Input> {
 /** @internal No further attempt could do better. `error` stays in this process. */
 export function hopeless(error: unknown, what: string): unknown {
   if (!(error instanceof InvalidError)) return error;
-  if (error instanceof Mismatch) return new DeadLetter(error.reason, { cause: error });
+  if (error instanceof SchemaError) return new DeadLetter(error.reason, { cause: error });
   // Its path can have names that are data.
   const { cause } = error;
   const isUnencodable = cause instanceof Unencodable;
@@ -90,7 +90,7 @@ export class Job<Data = unknown> {
    * A process that dies between the call and the write calls `work` again. Each step of a job needs
    * a name of its own, and cannot hand in follow-ups.
    */
-  step<T>(name: string, work: () => T): Promise<Awaited<T>> {
+  step<T>(name: string, work: () => T): Promise<AsJson<Awaited<T>>> {
     const what = "the result of a step";
     const encoded = async (): Promise<string> => {
       const value = await work();
@@ -100,11 +100,11 @@ export class Job<Data = unknown> {
         throw hopeless(error, what);
       }
     };
-    return this.message.track<Awaited<T>>(async (): Promise<Awaited<T>> => {
+    return this.message.track(async () => {
       if (typeof work !== "function") throw new InvalidError("a step needs a function");
       const stored = await this.message.runStep(name, encoded);
-      return (stored.length === 0 ? undefined : decode(stored, what)) as Awaited<T>;
-    });
+      return stored.length === 0 ? undefined : decode(stored, what);
+    }) as Promise<AsJson<Awaited<T>>>;
   }
 
   /** Stores JSON, such as a percentage. Call it a few times a second at most. */

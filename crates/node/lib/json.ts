@@ -90,11 +90,20 @@ function checkObject(value: object): void {
     // Such as a Map, an Error or a Promise, whose content is in no property.
     const tag = Object.prototype.toString.call(value).slice("[object ".length, -1);
     if (tag !== "Object") throw new Unencodable(`an object of the class ${tag}`);
+    if (Object.keys(value).length === 0 && hasGetters(value)) {
+      throw new Unencodable("an object with only getters");
+    }
   }
   for (const [name, part] of Object.entries(value)) {
     // It reads the same when it is left out.
     if (part !== undefined) checkPart(part, name);
   }
+}
+
+function hasGetters(instance: object): boolean {
+  const prototype = Reflect.getPrototypeOf(instance) ?? {};
+  const properties = Object.entries(Object.getOwnPropertyDescriptors(prototype));
+  return properties.some(([name, property]) => "get" in property && name !== "__proto__");
 }
 
 function checkPart(part: unknown, place: string | number): void {

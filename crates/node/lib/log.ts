@@ -2,6 +2,8 @@
 
 import { inspect } from "node:util";
 
+import { InvalidError } from "./errors.ts";
+
 /** The console, and the loggers of pino, Fastify and NestJS have this shape. */
 export interface Logger {
   warn(text: string): void;
@@ -11,6 +13,9 @@ let logger: Logger = console;
 
 /** Sends the warnings of this thread to `target`. The default is the console. */
 export function setLogger(target: Logger): void {
+  if (typeof (target as Partial<Logger> | undefined)?.warn !== "function") {
+    throw new InvalidError("a logger is an object with a method `warn`");
+  }
   logger = target;
 }
 
@@ -18,7 +23,7 @@ export function setLogger(target: Logger): void {
 export function warn(text: string, ...causes: unknown[]): void {
   try {
     logger.warn(["swarmmq", text, ...causes.map((cause) => inspect(cause))].join(": "));
-  } catch (error) {
-    process.emitWarning(`swarmmq: ${text}; and the logger has thrown a ${typeof error}`);
+  } catch {
+    process.emitWarning(`swarmmq: ${text}; the logger has failed to write that`);
   }
 }

@@ -1,9 +1,13 @@
 /** Encodes a message with its options for the native module. */
 
+import { isUint8Array } from "node:util/types";
+
 import { data, describe } from "./bridge.ts";
 import { InvalidError } from "./errors.ts";
-import type { AbortOptions, Callbacks, NewMessage, SendOptions } from "./options.ts";
+import type { AbortOptions, Callbacks, Data, NewMessage, SendOptions } from "./options.ts";
 import type { TraceHeaders } from "./tracing.ts";
+
+type Headers = NonNullable<SendOptions["headers"]>;
 
 /** What has to succeed before the message of a queue is sent. A copy of the message keeps it. */
 export const PREPARE = Symbol("prepare");
@@ -60,12 +64,38 @@ function encodeOptions(options: SendOptions): object {
   };
 }
 
-function encodeHeaders(headers: NonNullable<SendOptions["headers"]>): unknown[] {
-  const checked = optionsOf(headers);
-  const entries = Symbol.iterator in checked ? [...(headers as Map<string, unknown>)] : undefined;
-  return (entries ?? Object.entries(checked))
-    .filter(([, value]) => value !== undefined)
-    .map(([name, value]) => [name, data(value, `the header ${name}`)]);
+function encodeHeaders(headers: Headers): unknown[] {
+  return headerList(headers).map(([name, value]) => [name, data(value, `the header ${name}`)]);
+}
+
+export function headerList(headers: Headers): [string, Data][] {
+  const given: unknown = headers;
+  if (typeof given !== "object" || given === null) {
+    throw new InvalidError(`headers are an object or a Map, not ${describe(given)}`);
+  }
+  const entries: unknown[] =
+    Symbol.iterator in headers ? [...listOf(headers)] : Object.entries(headers);
+  if (!entries.every((it) => Array.isArray(it) && typeof it[0] === "string")) {
+    throw new InvalidError("a list of headers has pairs of a name and a value");
+  }
+  return (entries as [string, Data][]).filter(([, value]) => value !== undefined);
+}
+
+/** For a message that is encoded later, when its caller may have reused it or its buffers. */
+export function copyOf(given: NewMessage): Preparable {
+  const message = { ...checkMessage(given) };
+  message.body = copyBytes(message.body);
+  if (message.key !== undefined) message.key = copyBytes(message.key);
+  if (message.dedupKey !== undefined) message.dedupKey = copyBytes(message.dedupKey);
+  if (message.headers !== undefined) {
+    message.headers = headerList(message.headers).map(([name, it]) => [name, copyBytes(it)]);
+  }
+  return message;
+}
+
+/** What is no data stays as it is, and is refused when it is encoded. */
+function copyBytes(value: Data): Data {
+  return isUint8Array(value) && value.length > 0 ? new Uint8Array(value) : value;
 }
 
 export function encodeNewMessage(message: NewMessage, context?: TraceHeaders): unknown[] {
@@ -73,7 +103,7 @@ export function encodeNewMessage(message: NewMessage, context?: TraceHeaders): u
   return encodeMessage(address, body, options, context);
 }
 
-export function checkMessage(message: NewMessage): Preparable {
+function checkMessage(message: NewMessage): Preparable {
   const given: unknown = message;
   if (typeof given !== "object" || given === null || !("address" in given)) {
     throw new InvalidError("a message is an object with address and body, or from Queue.bind");
@@ -81,13 +111,14 @@ export function checkMessage(message: NewMessage): Preparable {
   return message;
 }
 
+/** A collection is copied, because its caller may empty it while the call still reads it. */
 export function listOf<T>(items: Iterable<T>): Iterable<T> {
   const given: unknown = items;
   const isList = typeof given === "object" && given !== null && Symbol.iterator in given;
   if (!isList || ArrayBuffer.isView(given)) {
     throw new InvalidError(`expected an array or another iterable, not ${describe(given)}`);
   }
-  return items;
+  return "next" in items ? items : [...items];
 }
 
 /** Checks the data of jobs by their schemas, and creates their addresses. */
@@ -98,15 +129,21 @@ export async function prepare(messages: readonly (NewMessage | undefined)[]): Pr
   for (const step of steps) await step?.();
 }
 
-/** The messages of `callbacks`. */
-export function callbacksOf(callbacks: Callbacks | undefined): (NewMessage | undefined)[] {
+/** Copies of the two messages of a batch's end. */
+export type CallbackPair = [onSuccess: NewMessage | undefined, onFailure: NewMessage | undefined];
+
+export function callbacksOf(callbacks: Callbacks | undefined): CallbackPair {
   const { onSuccess, onFailure, ...others } = optionsOf(callbacks);
   refuseOthers(others);
-  return [onSuccess, onFailure];
+  const copy = (it: NewMessage | undefined): NewMessage | undefined =>
+    it === undefined ? undefined : copyOf(it);
+  return [copy(onSuccess), copy(onFailure)];
 }
 
-export function encodeCallbacks(callbacks: Callbacks | undefined, context?: TraceHeaders): object {
-  const [onSuccess, onFailure] = callbacksOf(callbacks);
+export function encodeCallbacks(
+  [onSuccess, onFailure]: CallbackPair,
+  context?: TraceHeaders,
+): object {
   return {
     onSuccess: onSuccess && encodeNewMessage(onSuccess, context),
     onFailure: onFailure && encodeNewMessage(onFailure, context),

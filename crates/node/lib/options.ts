@@ -54,7 +54,7 @@ export interface SendOptions {
   /** Messages with the same key keep their order, except with order `none`. At most 256 bytes. */
   key?: Data | undefined;
   /** Encrypted with the body. At most 32, and 8 KiB. */
-  headers?: Readonly<Record<string, Data>> | ReadonlyMap<string, Data> | undefined;
+  headers?: Readonly<Record<string, Data>> | Iterable<readonly [string, Data]> | undefined;
   /** Name of the message. It is taken while that is stored, and by default 24 hours longer. */
   dedupKey?: Data | undefined;
   /** Take the place of the message with this name. Fails with `too_late` if a group has had it. */
@@ -139,6 +139,8 @@ export interface WorkerOptions {
 }
 
 export interface PullOptions {
+  /** Ends the wait. Messages that were leased in that moment come again when their leases end. */
+  signal?: AbortSignal | undefined;
   /** From 1, the default, to 1,024. */
   messagesMax?: number | undefined;
   /** How long to wait for the first message. Default 20 s. */
@@ -193,3 +195,23 @@ export interface DeleteOptions {
 /** The id of a job, or its address and its name. With an id, `address` saves a search. */
 export type JobName =
   string | { id: string; address?: string | undefined } | { address: string; dedupKey: Data };
+
+type Json =
+  string | number | boolean | null | undefined | readonly Json[] | { [name: string]: Json };
+
+/** What a value of the type `T` reads as after JSON: a `Date` is a string, and methods are gone. */
+export type AsJson<T> = 0 extends 1 & T
+  ? T
+  : T extends Json
+    ? T
+    : T extends { toJSON(): infer Replacement }
+      ? Replacement
+      : T extends readonly unknown[]
+        ? { [K in keyof T]: AsJson<T[K]> }
+        : T extends object
+          ? {
+              [K in keyof T as T[K] extends (...args: never[]) => unknown ? never : K]: AsJson<
+                T[K]
+              >;
+            }
+          : T;

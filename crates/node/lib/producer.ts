@@ -8,7 +8,7 @@ import { InvalidError } from "./errors.ts";
 import { warn } from "./log.ts";
 import {
   callbacksOf,
-  checkMessage,
+  copyOf,
   encodeCallbacks,
   encodeMessage,
   encodeNewMessage,
@@ -52,7 +52,7 @@ export class Producer implements AsyncDisposable {
    * after a `PartlySentError` some are stored.
    */
   sendMany(messages: Iterable<NewMessage>): Promise<Receipt[]> {
-    return sendAll(messages, checkBody, prepare, (message) => this.sendPrepared(message));
+    return sendAll(messages, copyWithBody, prepare, (message) => this.sendPrepared(message));
   }
 
   /** @internal */
@@ -83,8 +83,9 @@ export class Producer implements AsyncDisposable {
   ): Promise<never> {
     const { zone = "UTC", ...others } = optionsOf(options);
     const signal = signalOf(others);
-    await prepare([message]);
-    const schedule = await call("every", [this.#id, expression, zone, encodeNewMessage(message)]);
+    const copy = copyOf(message);
+    await prepare([copy]);
+    const schedule = await call("every", [this.#id, expression, zone, encodeNewMessage(copy)]);
     try {
       for (;;) {
         const warning = await call("nextTick", [schedule], signal);
@@ -101,9 +102,10 @@ export class Producer implements AsyncDisposable {
    * In a handler use `sendBatch` of the job, because a retry would open a second batch.
    */
   async batch(callbacks?: Callbacks): Promise<Batch> {
-    await prepare(callbacksOf(callbacks));
+    const pair = callbacksOf(callbacks);
+    await prepare(pair);
     const [batch, id] = await this.#session.tracing.send("_batch", (context) =>
-      call("openBatch", [this.#id, encodeCallbacks(callbacks, context)]),
+      call("openBatch", [this.#id, encodeCallbacks(pair, context)]),
     );
     return new Batch(this.#session, batch, id);
   }
@@ -123,8 +125,9 @@ export class Producer implements AsyncDisposable {
   }
 }
 
-function checkBody(message: NewMessage): NewMessage {
-  const body: unknown = checkMessage(message).body;
+function copyWithBody(given: NewMessage): NewMessage {
+  const message = copyOf(given);
+  const body: unknown = message.body;
   if (body === undefined || body === null) throw new InvalidError("a message needs a body");
   return message;
 }

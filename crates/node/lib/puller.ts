@@ -26,12 +26,19 @@ export class Puller {
    * left out.
    */
   async receive(options?: PullOptions): Promise<Leased[]> {
-    const { messagesMax = 1, timeout = "20s", lease = "30s", ...others } = optionsOf(options);
+    const {
+      messagesMax = 1,
+      timeout = "20s",
+      lease = "30s",
+      signal,
+      ...others
+    } = optionsOf(options);
     const all = { ...others, messagesMax, timeout, lease };
     return await callFor(
       "pull",
       [this.#session.client, this.address, this.group, all],
       (page, bytes) => messagesOf(page, (fields) => new Leased(fields, bytes)),
+      signal,
     );
   }
 }

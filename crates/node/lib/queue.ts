@@ -1,22 +1,36 @@
 /** Typed jobs: JSON data at one address, with records and results. */
 
+import { Administration } from "./administration.ts";
 import { type Attempt, heldOf } from "./attempt.ts";
-import { call, data as bytes, describe } from "./bridge.ts";
+import { call, callNow, data as bytes, describe } from "./bridge.ts";
 import { sendAll } from "./bulk.ts";
-import { InvalidError } from "./errors.ts";
+import { FailedError, InvalidError } from "./errors.ts";
 import { JobHandle } from "./job-handle.ts";
 import { hopeless, Job } from "./job.ts";
 import { decode, encode } from "./json.ts";
-import { optionsOf, PREPARE, type Preparable, prepare, signalOf } from "./new-message.ts";
+import {
+  copyOf,
+  encodeMessage,
+  headerList,
+  optionsOf,
+  PREPARE,
+  type Preparable,
+  prepare,
+  signalOf,
+} from "./new-message.ts";
 import type {
   AbortOptions,
+  AddressOptions,
   Data as Bytes,
+  Duration,
+  GroupLimits,
   NewMessage,
   Order,
   SendOptions,
   WorkerOptions,
 } from "./options.ts";
 import type { Producer } from "./producer.ts";
+import type { AddressInfo, QueueCounts } from "./results.ts";
 import { checkSchema, type Schema, validate } from "./schema.ts";
 import { noSuchJob, type Origin, SentJob } from "./sent-job.ts";
 import type { Session } from "./session.ts";
@@ -37,6 +51,8 @@ export interface QueueOptions<Data, Result, Input = Data, Returned = Result> ext
   order?: Order | undefined;
   /** The group of its workers and records. Each group does all jobs. Default `default`. */
   group?: string | undefined;
+  /** Time from a send to its outcome, which an outage can use up. Default 30 s. */
+  deadline?: Duration | undefined;
 }
 
 /** One job of `Queue.sendMany`. */
@@ -63,7 +79,10 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
   readonly #schema: Schema<Input, Data> | undefined;
   readonly #order: Order | undefined;
   readonly #defaults: SendOptions;
+  readonly #administration: Administration;
   #created: Promise<void> | undefined;
+  /** Ends when the schema has checked all data so far. */
+  #checked: Promise<void> | undefined;
 
   /** @internal */
   constructor(
@@ -72,7 +91,15 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
     address: string,
     options: QueueOptions<Data, Result, Input, Returned> | undefined,
   ) {
-    const { schema, resultSchema, order, group, keep = "1d", ...defaults } = optionsOf(options);
+    const {
+      schema,
+      resultSchema,
+      order,
+      group,
+      deadline: _,
+      keep = "1d",
+      ...defaults
+    } = optionsOf(options);
     if (typeof address !== "string") {
       throw new InvalidError(`an address is a string, not ${describe(address)}`);
     }
@@ -84,6 +111,9 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
     this.#schema = schema;
     this.#order = order;
     this.#defaults = { ...defaults, keep };
+    this.#administration = new Administration(session);
+    // Each job brings its own name, if the defaults need one.
+    callNow("checkMessage", [encodeMessage(address, "", { ...this.#defaults, dedupKey: "name" })]);
   }
 
   /** Stores a job, and fails like `Producer.send`. Within a job use `Job.send`. */
@@ -95,9 +125,13 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
 
   /** Stores any number of jobs, and fails like `Producer.sendMany`. */
   sendMany(jobs: Iterable<NewJob<Input>>): Promise<SentJob<Result>[]> {
-    const bind = (job: NewJob<Input>): NewMessage => {
-      const { data, ...options } = optionsOf(job);
-      return this.#bind(data, options);
+    const bind = (job: NewJob<Input>, index: number): NewMessage => {
+      const given: unknown = job;
+      if (typeof given !== "object" || given === null || !("data" in given)) {
+        throw new InvalidError(`job ${index} is not of the form { data, ...options }`);
+      }
+      const { data, ...options } = job;
+      return this.#bind(data, options, `the data of job ${index}`);
     };
     return sendAll(jobs, bind, prepare, (message) => this.#sendPrepared(message));
   }
@@ -125,6 +159,57 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
     if (wait) record ??= await handle.changed(undefined, { signal });
     if (record === undefined) throw noSuchJob(address);
     return new SentJob(this.#origin, { id: record.id });
+  }
+
+  /** Changes these settings of its address, such as `lease`. The others stay. */
+  async configure(settings: AddressOptions & { discard?: boolean | undefined }): Promise<void> {
+    await this.#ensureAddress();
+    await this.#administration.updateAddress(this.address, settings);
+  }
+
+  /** Limits all its workers together. It can be called before the first job or worker. */
+  async limit(limits: GroupLimits): Promise<void> {
+    await this.#administration.limitGroup(this.address, await this.#ensureGroup(), limits);
+  }
+
+  /** No further job starts in any worker, for `duration` or until `resume`. */
+  async pause(options?: { duration?: Duration | undefined }): Promise<void> {
+    await this.#administration.pauseGroup(this.address, await this.#ensureGroup(), options);
+  }
+
+  async resume(): Promise<void> {
+    await this.#administration.resumeGroup(this.address, await this.#ensureGroup());
+  }
+
+  /** Its jobs that have not ended, and its dead letters. It creates nothing. */
+  async counts(): Promise<QueueCounts> {
+    const [info, letters] = await Promise.all([
+      this.#infoOf(this.address),
+      this.#infoOf(`${this.address}.dlq`),
+    ]);
+    const group = info?.groups[this.#origin.group ?? "default"];
+    const delayed = info?.delayed ?? 0;
+    const running = group?.leased ?? 0;
+    const ready = group?.lagMessages ?? (info?.messages ?? 0) - delayed;
+    const dead = letters?.messages ?? 0;
+    return { waiting: ready - running, running, delayed, dead, isPaused: group?.isPaused ?? false };
+  }
+
+  async #infoOf(address: string): Promise<AddressInfo | undefined> {
+    try {
+      return await this.#administration.addressInfo(address);
+    } catch (error) {
+      if (error instanceof FailedError && error.code === "no_such_address") return undefined;
+      throw error;
+    }
+  }
+
+  /** Resolves to its name. */
+  async #ensureGroup(): Promise<string> {
+    const { group = "default" } = this.#origin;
+    await this.#ensureAddress();
+    await this.#administration.createGroup(this.address, group);
+    return group;
   }
 
   /**
@@ -157,25 +242,22 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
     );
   }
 
-  #bind(data: unknown, given: SendOptions | undefined): Preparable {
-    const body = encode(data, "the data");
-    const schema = this.#schema;
-    const message: Preparable = { ...this.#defaults, address: this.address, body };
-    for (const [name, value] of Object.entries(optionsOf(given))) {
-      if (name === "address" || name === "body") {
-        throw new InvalidError(`there is no option \`${name}\``);
-      }
-      if (value !== undefined) Reflect.set(message, name, value);
-    }
+  #bind(data: unknown, given: SendOptions | undefined, what = "the data"): Preparable {
+    const body = encode(data, what);
+    const message = copyOf({ ...withDefaults(this.#defaults, given), address: this.address, body });
     if (message.unique) message.dedupKey ??= uniqueName(body);
-    message[PREPARE] = schema
-      ? async () => {
-          // What the worker will read, which is not always what was given.
-          await validate(schema, JSON.parse(body), "the data");
-          await this.#create();
-        }
-      : this.#create;
+    const schema = this.#schema;
+    message[PREPARE] = schema ? () => this.#check(schema, body, what) : this.#create;
     return message;
+  }
+
+  /** Checks end in the order of their calls, so that a slow one does not reorder the sends. */
+  async #check(schema: Schema<Input, Data>, body: string, what: string): Promise<void> {
+    // What the worker will read, which is not always what was given.
+    const check = validate(schema, JSON.parse(body), what);
+    await (this.#checked = Promise.allSettled([this.#checked, check]).then(() => undefined));
+    await check;
+    await this.#create();
   }
 
   /** A send would create the address with the order `total`. */
@@ -216,4 +298,21 @@ export class Queue<Data = unknown, Result = unknown, Input = Data, Returned = Re
       throw hopeless(error, "the result");
     }
   }
+}
+
+/** Headers are merged by name, and a job's own `delay` or `at` replaces both. */
+function withDefaults(defaults: SendOptions, given: SendOptions | undefined): SendOptions {
+  const own = optionsOf(given);
+  const options = { ...defaults };
+  if (own.delay !== undefined || own.at !== undefined) options.delay = options.at = undefined;
+  for (const [name, value] of Object.entries(own)) {
+    if (name === "address" || name === "body") {
+      throw new InvalidError(`there is no option \`${name}\``);
+    }
+    if (value !== undefined) Reflect.set(options, name, value);
+  }
+  if (defaults.headers !== undefined && own.headers !== undefined) {
+    options.headers = new Map([...headerList(defaults.headers), ...headerList(own.headers)]);
+  }
+  return options;
 }

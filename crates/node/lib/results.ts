@@ -116,13 +116,26 @@ export interface AddressJobs {
   readonly schedules: number;
 }
 
+export interface QueueCounts {
+  /** Jobs that are ready, or pause before a retry. */
+  readonly waiting: number;
+  /** Jobs that workers hold. Those of short jobs hold a few more than they run. */
+  readonly running: number;
+  readonly delayed: number;
+  /** The dead letters of the address, of all its groups. */
+  readonly dead: number;
+  readonly isPaused: boolean;
+}
+
 export interface GroupInfo {
   /** Messages that the group has not settled, including leased ones. */
   readonly lagMessages: number;
   /** Age of the oldest of them. */
   readonly lag: number;
   readonly leased: number;
+  /** All that it has ever given up. `ADDRESS.dlq` has those that are still there. */
   readonly deadLettered: number;
+  readonly isPaused: boolean;
   readonly consumers: number;
 }
 

@@ -20,13 +20,18 @@ export interface Schema<Input = unknown, Output = Input> {
   };
 }
 
-/** @internal A value does not fit its schema. The message can quote the value. */
-export class Mismatch extends InvalidError {
-  /** Says where, and has no part of the value. The cluster may store it. */
+/** Data or a result does not fit its schema. Its message and its issues can quote the value. */
+export class SchemaError extends InvalidError {
+  override name = "SchemaError";
+  /** As the schema has reported them. */
+  readonly issues: readonly Issue[];
+  /** @internal Says where, and has no part of the value. The cluster may store it. */
   readonly reason: string;
 
-  constructor(message: string, reason: string) {
-    super(message);
+  /** @internal */
+  constructor(message: string, issues: readonly Issue[], reason: string) {
+    super(message, "invalid_data");
+    this.issues = issues;
     this.reason = reason;
   }
 }
@@ -51,7 +56,9 @@ export async function validate<T>(
   const path = await maskedPath(schema, value, verdict.issues[0]);
   const problem = `${what} does not fit its schema`;
   const reason = path.length > 0 ? `${problem} at ${path.join(".")}` : problem;
-  throw new Mismatch(`${problem}: ${details.slice(0, 5).join("; ")}`, reason);
+  const first = details.slice(0, 5).join("; ");
+  const message = `${what}, read from JSON, does not fit its schema: ${first}`;
+  throw new SchemaError(message, verdict.issues, reason);
 }
 
 function pathOf(issue: Issue | undefined): string[] {

@@ -104,6 +104,7 @@ export interface Results {
   nodeSpan: [traceId: string, spanId: string];
 
   openProducer: ObjectId;
+  checkMessage: null;
   send: Receipt;
   reply: boolean;
   every: ObjectId;

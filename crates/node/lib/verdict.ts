@@ -1,13 +1,13 @@
 /** What becomes of a job whose handler has thrown. */
 
 import { wellFormed } from "./attempt.ts";
-import { DeadLetter, Retry, SwarmMqError } from "./errors.ts";
+import { DeadLetter, InvalidError, Retry, SwarmMqError } from "./errors.ts";
 import { warn } from "./log.ts";
 import type { Message } from "./message.ts";
 
 /** Logs the failure, and returns it as the native module takes it. It never throws. */
 export function verdictOf(message: Message, error: unknown): object {
-  const failed = `job ${message.id} failed in attempt ${message.attempt}`;
+  const failed = `job ${message.id} of ${message.address} failed in attempt ${message.attempt}`;
   try {
     return read(failed, error);
   } catch (cause) {
@@ -24,7 +24,9 @@ function read(failed: string, error: unknown): object {
   if (error instanceof Retry || error instanceof DeadLetter) {
     const reason = wellFormed(String(error.message));
     const cause = error.cause;
-    warn(`${failed}: ${reason}${Error.isError(cause) ? `: ${cause.message}` : ""}`);
+    // An error of this package has the reason, and the details that must stay in this process.
+    const details = Error.isError(cause) ? `${reason}: ${cause.message}` : reason;
+    warn(`${failed}: ${cause instanceof InvalidError ? cause.message : details}`);
     return error instanceof Retry
       ? { retry: { reason, delay: error.delay } }
       : { deadLetter: { reason } };

@@ -97,7 +97,7 @@ export class Worker implements AsyncDisposable {
 
   /**
    * Starts no more jobs, and waits for those that run. After the grace time, or at once with `now`,
-   * they are cancelled and go back without a failed attempt.
+   * they are cancelled and go back without a failed attempt. So a handler must not await it.
    */
   async close(options?: { now?: boolean | undefined }): Promise<void> {
     this.#stop(optionsOf(options).now === true);
@@ -120,8 +120,8 @@ export class Worker implements AsyncDisposable {
     stopOnSignals: boolean,
   ): Promise<void> {
     const stop = (): void => this.#stop(false);
-    const stopAndWait = async (): Promise<void> => {
-      stop();
+    const stopAndWait = async (isNow = false): Promise<void> => {
+      this.#stop(isNow);
       await Promise.allSettled([this.#closed]);
     };
     using cleanup = new DisposableStack();
@@ -167,7 +167,8 @@ export class Worker implements AsyncDisposable {
     const job = this.#running.get(event.job);
     if (job === undefined) return;
     if (event.kind === "cancel") {
-      const why = `job ${job.message.id} is cancelled: ${CAUSES[event.cause]}`;
+      const { id, address } = job.message;
+      const why = `job ${id} of ${address} is cancelled: ${CAUSES[event.cause]}`;
       if (event.cause !== "stopped") warn(why);
       job.cancellation.abort(new JobCancelledError(why, event.cause));
     } else {

@@ -1,10 +1,10 @@
 //! Addresses, groups, dead letters and the status of the cluster.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use swarmmq_client::{
-    AddressOptions, DeadLetterFilter, Error, GroupName, Order, admin::rate::Rate,
+    AddressOptions, DeadLetterFilter, Error, GroupName, Order, WallTime, admin::rate::Rate,
     group::ControlChange,
 };
 
@@ -154,6 +154,7 @@ struct GroupFields {
     lag: Millis,
     leased: u64,
     dead_lettered: u64,
+    is_paused: bool,
     consumers: u64,
 }
 
@@ -162,12 +163,14 @@ pub(crate) async fn address_info(
     (client, address): (ClientId, String),
 ) -> Result<AddressFields> {
     let info = objects.get(client)?.address_info(&address).await?;
+    let now = WallTime(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
     let groups = info.groups.into_iter().map(|group| {
         let fields = GroupFields {
             lag_messages: group.lag_messages,
             lag: Millis(group.lag),
             leased: group.leased,
             dead_lettered: group.dead_lettered,
+            is_paused: group.controls.is_paused(now),
             consumers: group.consumers,
         };
         (group.name, fields)

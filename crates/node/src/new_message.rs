@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use swarmmq_client::{Callbacks, Due, Message, Priority, keep_seconds};
 
 use crate::{
+    failure,
+    objects::Objects,
     values::{Headers, Millis, PriorityName, Time, headers, set},
     wire::Data,
 };
@@ -41,6 +43,13 @@ impl TryFrom<Given> for NewMessage {
     type Error = &'static str;
 
     fn try_from((address, body, options, context): Given) -> Result<Self, Self::Error> {
+        let needs_name = [options.replace, options.unique].contains(&Some(true));
+        if options.dedup_key.is_none() && (needs_name || options.dedup_for.is_some()) {
+            return Err("replace, unique and dedupFor need a dedupKey");
+        }
+        if options.dedup_key.as_ref().is_some_and(|it| it.0.is_empty()) {
+            return Err("a dedupKey cannot be empty");
+        }
         let mut message = Message::new(address, body.0);
         message.key = options.key.map(|it| it.0);
         message.dedup_key = options.dedup_key.map(|it| it.0);
@@ -70,6 +79,11 @@ impl TryFrom<Given> for NewMessage {
         }
         Ok(Self(message))
     }
+}
+
+/// Fails for a message with a wrong option.
+pub(crate) async fn check(_: Objects, _: (NewMessage,)) -> failure::Result<()> {
+    Ok(())
 }
 
 /// At least 1, because 0 leaves the pause to the address.

@@ -9,7 +9,7 @@ use crate::{
     new_message::{NewMessage, Template},
     objects::Objects,
     producer::ReceiptFields,
-    values::{Millis, set},
+    values::{Cron, Millis, set},
 };
 
 /// A client, and the address and the name of a schedule.
@@ -61,10 +61,10 @@ impl From<ScheduleInfo> for ScheduleFields {
 
 pub(crate) async fn store(
     objects: Objects,
-    arguments: (ClientId, String, String, NewMessage, ScheduleOptions),
+    arguments: (ClientId, String, Cron, NewMessage, ScheduleOptions),
 ) -> Result<ScheduleFields> {
     let (client, name, expression, message, options) = arguments;
-    let mut schedule = NewSchedule::new(name, expression, message.0);
+    let mut schedule = NewSchedule::new(name, expression.0, message.0);
     set(&mut schedule.rules.zone, options.zone);
     set(&mut schedule.rules.catch_up, options.catch_up.map(|it| it.0));
     set(&mut schedule.rules.skips_overlap, options.skip_overlap);

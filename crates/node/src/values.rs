@@ -52,14 +52,15 @@ macro_rules! from_text {
     ($(#[$doc:meta])* $name:ident($type:ty), $parse:expr, $rule:expr) => {
         $(#[$doc])*
         #[derive(Deserialize)]
-        #[serde(try_from = "String")]
+        #[serde(try_from = "serde_json::Value")]
         pub(crate) struct $name(pub(crate) $type);
 
-        impl TryFrom<String> for $name {
+        impl TryFrom<serde_json::Value> for $name {
             type Error = String;
 
-            fn try_from(text: String) -> Result<Self, String> {
-                $parse(text.as_str()).map(Self).ok_or_else(|| format!("{}, not {text:?}", $rule))
+            fn try_from(value: serde_json::Value) -> Result<Self, String> {
+                let parsed = value.as_str().and_then($parse);
+                parsed.map(Self).ok_or_else(|| format!("{}, not {value}", $rule))
             }
         }
     };
@@ -71,6 +72,7 @@ from_text!(
     parse_rfc3339,
     "a time is a Date or a Temporal.Instant from 1970 on"
 );
+from_text!(Cron(String), |text: &str| Some(text.to_owned()), "expected a cron expression");
 from_text!(OrderName(Order), Order::parse, "an order is total, key or none");
 from_text!(PriorityName(Priority), Priority::parse, "a priority is high, normal or low");
 from_text!(ZoneName(Zone), Zone::parse, format!("a zone has {}", Zone::RULE));

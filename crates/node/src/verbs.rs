@@ -7,6 +7,7 @@ use crate::{
     calls::Call,
     client, consumer,
     failure::{Failure, Result},
+    new_message,
     objects::{self, Objects},
     producer, pull, records, schedules,
     wire::{parse_arguments, to_json},
@@ -30,6 +31,7 @@ pub(crate) fn start(objects: &Objects, verb: &str, arguments: &str) -> Result<Ca
         "nodeSpan" => start.call(client::node_span),
 
         "openProducer" => start.call(producer::open),
+        "checkMessage" => start.call(new_message::check),
         "send" => start.call(producer::send),
         "reply" => start.call(producer::reply),
         "every" => start.call(producer::every),

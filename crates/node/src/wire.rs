@@ -12,6 +12,17 @@ use swarmmq_client::Bytes;
 
 use crate::failure::Failure;
 
+/// What the errors of serde say, and what a programmer of JavaScript would call that.
+const TERMS: [(&str, &str); 8] = [
+    ("unknown field", "there is no option"),
+    ("a nonzero u16", "a whole number from 1 to 65535"),
+    ("a nonzero u32", "a whole number from 1 on"),
+    ("a nonzero usize", "a whole number from 1 on"),
+    ("expected u32", "expected a whole number"),
+    ("expected u64", "expected a whole number"),
+    ("expected usize", "expected a whole number"),
+    ("invalid type: map", "invalid type: object"),
+];
 /// The number of calls that never wait, and whose success is not reported.
 const UNAWAITED: u64 = 0;
 
@@ -68,7 +79,8 @@ pub(crate) fn parse_arguments<T: DeserializeOwned>(json: &str) -> Result<T, Fail
     };
     let text = error.to_string();
     let place = format!(" at line {} column {}", error.line(), error.column());
-    let why = text.trim_end_matches(&place).replace("unknown field", "there is no option");
+    let why = text.trim_end_matches(&place).to_owned();
+    let why = TERMS.iter().fold(why, |why, (of_serde, ours)| why.replace(of_serde, ours));
     // Keeping track of the path costs time, so only a second attempt does it.
     let tracked = serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(json));
     let option = tracked.map(|_: T| ()).err().and_then(|tracked| {

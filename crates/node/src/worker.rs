@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     future::poll_fn,
     num::NonZeroU32,
     task::{Context, Poll},
@@ -23,7 +24,13 @@ use crate::{
 /// Time in which a cancelled handler has to end. It may ignore its signal.
 const CLEANUP: Duration = Duration::from_secs(1);
 
-type Worker = RefCell<Jobs>;
+type Worker = RefCell<Working>;
+
+pub(crate) struct Working {
+    jobs: Jobs,
+    /// Jobs that were cancelled. That is logged, so the failure of their release is no news.
+    cancelled: BTreeSet<JobId>,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", expecting = "an object with options")]
@@ -52,7 +59,8 @@ pub(crate) async fn start(
         cleanup: Some(CLEANUP),
     };
     let consumer = consumer::take(&objects, consumer).await.ok_or(Error::Closed)?;
-    Ok(objects.add(RefCell::new(consumer.jobs(config))))
+    Ok(objects
+        .add(RefCell::new(Working { jobs: consumer.jobs(config), cancelled: BTreeSet::new() })))
 }
 
 /// What JavaScript has to do. `lib/worker.ts` has one case for each.
@@ -76,7 +84,7 @@ pub(crate) async fn events(
 
 fn poll_events(
     objects: &Objects,
-    jobs: &mut Jobs,
+    Working { jobs, cancelled }: &mut Working,
     context: &mut Context<'_>,
 ) -> Poll<Result<Option<Vec<Event>>, Error>> {
     let mut events = Vec::new();
@@ -86,7 +94,11 @@ fn poll_events(
                 let message = MessageFields::held(objects, message);
                 Event::Start { job: job.0, message }
             }
-            JobEvent::Cancel(job, cause) => Event::Cancel { job: job.0, cause: code_of(cause) },
+            JobEvent::Cancel(job, cause) => {
+                cancelled.insert(job);
+                Event::Cancel { job: job.0, cause: code_of(cause) }
+            }
+            JobEvent::Settled { job, .. } if cancelled.remove(&job) => continue,
             JobEvent::Abandon(job) => Event::Abandon { job: job.0 },
             JobEvent::Settled { id, result: Err(error), .. } => {
                 Event::Warning { text: format!("settlement of job {id} not confirmed: {error}") }
@@ -124,14 +136,14 @@ pub(crate) async fn finish(
     };
     objects.remove(held);
     if let Ok(worker) = objects.get(worker) {
-        worker.borrow_mut().finish(JobId(job), settlement);
+        worker.borrow_mut().jobs.finish(JobId(job), settlement);
     }
     Ok(())
 }
 
 pub(crate) async fn stop(objects: Objects, (worker, is_now): (Id<Worker>, bool)) -> Result<()> {
     if let Ok(worker) = objects.get(worker) {
-        let mut jobs = worker.borrow_mut();
+        let jobs = &mut worker.borrow_mut().jobs;
         if is_now { jobs.stop_now() } else { jobs.stop() }
     }
     Ok(())

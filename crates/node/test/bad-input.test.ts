@@ -48,6 +48,12 @@ const NOT_JSON = {
   "an object of the class Error at e": { e: new Error("x") },
   "an object of the class Promise at p": { p: Promise.resolve(1) },
   "bytes at b": { b: Buffer.of(1) },
+  "an object with only getters": new (class {
+    #hidden = 1;
+    get shown() {
+      return this.#hidden;
+    }
+  })(),
   "an invalid Date": new Date(NaN),
   "deep a value": deep(),
   "what throws": {
@@ -111,9 +117,12 @@ test("a wrong argument names itself, and does not harm the calls beside it", asy
     [/delay: a duration is/, "x", { delay: "5" }],
     [/delay: a duration is/, "x", { delay: Temporal.Duration.from({ months: 1 }) }],
     [/at cannot be an invalid Date/, "x", { at: new Date(NaN) }],
-    [/at: /, "x", { at: Date.now() }],
+    [/at: a time is a Date/, "x", { at: Date.now() }],
+    [/replace, unique and dedupFor need a dedupKey/, "x", { replace: true }],
+    [/there is no option `signal`/, "x", { signal: AbortSignal.abort() }],
+    [/not of the type ArrayBuffer/, new ArrayBuffer(1)],
     [/either delay or at/, "x", { delay: 1, at: new Date() }],
-    [/attempts: /, "x", { attempts: 0 }],
+    [/attempts: .* from 1 on/, "x", { attempts: 0 }],
     [/attempts: /, "x", { attempts: 1.5 }],
     [/priority: a priority is high, normal or low/, "x", { priority: "urgent" }],
     [/there is no option `jobId`/, "x", { jobId: "a" }],
@@ -175,6 +184,7 @@ test("wrong options of a worker throw at once", () => {
     assert.throws(() => queue.run(options as never, () => 1), InvalidError);
   }
   assert.throws(() => queue.run({} as never), InvalidError);
+  assert.throws(() => client.queue("a", { concurrency: 1 } as never), /no option `concurrency`/);
 });
 
 test("whatever a handler throws is one failed attempt", async () => {
@@ -231,4 +241,11 @@ test("connecting fails with the cause", async () => {
   await using stopped = await startCluster();
   await stopped.kill(1);
   await assert.rejects(connect(stopped.url, { connectTimeout: 200 }), UnreachableError);
+});
+
+test("the stack of an error has its caller", async () => {
+  async function sendTooMuch() {
+    await client.queue(newAddress()).send("x".repeat(2 << 20));
+  }
+  await assert.rejects(sendTooMuch(), { code: "too_large", stack: /sendTooMuch/ });
 });

@@ -281,3 +281,43 @@ test("administration", async () => {
   assert.equal(client.connectionState, "connected");
   assert.equal(await client.keyringProblem(), undefined);
 });
+
+test("a caller may empty its array and reuse its buffers after the call", async () => {
+  const address = newAddress();
+  const list = Array.from({ length: 1000 }, () => ({ address, body: "x" }));
+  const sends = [producer.sendMany(list), client.sendBatch(list)];
+  list.length = 0;
+  await Promise.all(sends);
+  assert.equal((await client.addressInfo(address)).messages, 2000);
+
+  const other = newAddress();
+  const reused = Buffer.alloc(1);
+  function* messages() {
+    for (const digit of "123") {
+      yield { address: other, body: reused.fill(digit), key: reused, headers: { a: reused } };
+    }
+  }
+  await producer.sendMany(messages());
+  await client.sendBatch(messages());
+  assert.deepEqual(
+    (await client.peek(other)).map((it) => [it.body, it.key, it.headers.get("a")].join("")),
+    ["111", "222", "333", "111", "222", "333"],
+  );
+});
+
+test("a signal ends a loop after its message, and the wait of a pull", async () => {
+  const address = newAddress();
+  await producer.sendMany(["a", "b"].map((body) => ({ address, body })));
+  const stop = new AbortController();
+  await using consumer = await client.subscribe(address);
+  for await (const message of consumer.messages({ signal: stop.signal })) {
+    stop.abort();
+    await message.ack();
+  }
+  assert.equal((await client.addressInfo(address)).groups.default?.lagMessages, 1);
+
+  const puller = await client.puller(newAddress());
+  await assert.rejects(puller.receive({ signal: AbortSignal.timeout(10) }), {
+    name: "TimeoutError",
+  });
+});

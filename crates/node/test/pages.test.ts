@@ -43,7 +43,7 @@ for (const { name, source } of programs) {
 test("a type checker accepts the programs, and finds mistakes", async () => {
   writeFileSync(
     join(directory, "mistakes.ts"),
-    `import { connect } from "swarmmq";
+    `import { connect, type Queue } from "swarmmq";
     import * as z from "zod";
     const client = await connect();
     const mails = client.queue<{ to: string }, { sent: boolean }>("mails");
@@ -65,6 +65,16 @@ test("a type checker accepts the programs, and finds mistakes", async () => {
     await days.send(new Date());
     // @ts-expect-error
     await client.producer().send("a", { not: "bytes" });
+    client.queue<{ day: Date }>("dates").run(async (job) => {
+      // @ts-expect-error
+      job.data.day.getTime();
+      // @ts-expect-error
+      (await job.step("now", () => new Date())).getTime();
+      return job.data.day.length;
+    });
+    interface Tree { name: string; leaves?: Tree[] }
+    const trees: Queue<Tree, number> = client.queue<Tree, number>("trees");
+    trees.run(({ data }) => data.leaves?.[0]?.name.length ?? 0);
     client.queue<{ to: string }, void>("quiet").run(async () => {});`,
   );
   const compilerOptions = {

@@ -84,6 +84,19 @@ test("a program that listens to SIGTERM decides when it ends", async () => {
   assert.equal(await signalDuringJob(listener), 7);
 });
 
+test("a second signal gives the jobs back without a failed attempt", async () => {
+  const queue = client.queue(newAddress());
+  const sent = await queue.send(1);
+  using program = start(`${HEAD}
+    client.queue("${queue.address}").run({ grace: "1h" }, () => new Promise(() => console.log("started")));`);
+  assert.equal(await program.line(), "started");
+  program.child.kill("SIGTERM");
+  program.child.kill("SIGINT");
+  assert.equal(await program.exit, 0);
+  const { state, failures } = await sent.record();
+  assert.deepEqual([state, failures], ["waiting", 0]);
+});
+
 test("a worker that ends by an error which nobody awaits sets the exit code", async () => {
   using program = start(`${HEAD} client.queue("no spaces").run(() => 1);`);
   assert.equal(await program.exit, 1);

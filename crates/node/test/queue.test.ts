@@ -4,6 +4,7 @@ import { test } from "node:test";
 
 import {
   DeadLetter,
+  type Job,
   JobCancelledError,
   JobFailedError,
   NoSuchJobError,
@@ -220,7 +221,7 @@ for (const [library, schema] of Object.entries(SCHEMAS)) {
   test(`data that fails a schema of ${library} is dead, with a reason that has none of it`, async () => {
     const queue = client.queue(newAddress(), { schema, order: "total" });
     const bad = { items: [{ stock: { anna: "4111" } }] };
-    await assert.rejects(queue.send(bad as never), { name: "InvalidError", message: /anna/ });
+    await assert.rejects(queue.send(bad as never), { name: "SchemaError", message: /anna/ });
     await client.queue(queue.address, { order: "total" }).sendMany([{ data: bad }, { data: {} }]);
     await using _worker = queue.run({ concurrency: 1 }, () => assert.fail("it must not run"));
     assert.deepEqual(await deadReasons(queue.address, 2), [
@@ -318,4 +319,68 @@ test("fake timers do not stop the client", async (context) => {
   const queue = client.queue(newAddress());
   await using _worker = queue.run(() => 1);
   assert.equal(await (await queue.send({})).result(), 1);
+});
+
+test("a follow-up after the end of its handler is logged, and rejects with the cause", async () => {
+  const queue = client.queue(newAddress());
+  const ended = Promise.withResolvers<Job>();
+  await using _worker = queue.run((job) => ended.resolve(job));
+  const sent = await queue.send({});
+  await sent.result();
+  const late = (await ended.promise).send(queue, {});
+  assert.ok(warnings.some((it) => it.includes(`${sent.id} of ${queue.address} has ended before`)));
+  await assert.rejects(late, { name: "LeaseLostError", message: /within the handler/ });
+});
+
+test("a slow schema does not reorder sends", async () => {
+  const gate = Promise.withResolvers<boolean>();
+  const schema = z.number().refine(async (number) => number > 1 || (await gate.promise));
+  const queue = client.queue(newAddress(), { schema, order: "total" });
+  const sends = [1, 2, 3].map((number) => queue.send(number));
+  await client.status();
+  gate.resolve(true);
+  await Promise.all(sends);
+  assert.deepEqual(
+    (await client.peek(queue.address)).map((it) => it.json()),
+    [1, 2, 3],
+  );
+});
+
+test("the options of a job are merged with the defaults of its queue", async () => {
+  const queue = client.queue(newAddress(), { delay: "1h", headers: { a: "1", b: "1" } });
+  await queue.send({}, { at: new Date(1000), headers: [["b", "2"]] });
+  await using consumer = await client.subscribe(queue.address);
+  assert.equal([...(await consumer.receive()).headers].join(), "a,1,b,2");
+});
+
+test("a new queue can be limited, paused and counted, and still takes priorities", async () => {
+  const queue = client.queue<string>(newAddress());
+  const none = { waiting: 0, running: 0, delayed: 0, dead: 0, isPaused: false };
+  assert.deepEqual(await queue.counts(), none);
+  await queue.configure({ lease: "1m" });
+  await queue.limit({ rate: { count: 1000, per: "1s" } });
+  await queue.pause();
+  await queue.sendMany([{ data: "dead", priority: "high" }, { data: "slow" }]);
+  await queue.send("later", { delay: "1h" });
+  assert.deepEqual(await queue.counts(), { ...none, waiting: 2, delayed: 1, isPaused: true });
+
+  await queue.resume();
+  const started = Promise.withResolvers<void>();
+  await using worker = queue.run(async ({ data }, signal) => {
+    if (data === "dead") throw new DeadLetter("no");
+    started.resolve();
+    await aborted(signal);
+  });
+  await Promise.all([started.promise, deadReasons(queue.address)]);
+  assert.deepEqual(await queue.counts(), { ...none, running: 1, delayed: 1, dead: 1 });
+  await worker.close({ now: true });
+});
+
+test("a job can be debounced again after it has run", async () => {
+  const queue = client.queue<number, number>(newAddress(), { unique: true, replace: true });
+  await using _worker = queue.run(({ data }) => data);
+  for (const last of [2, 4]) {
+    await queue.send(last - 1, { dedupKey: "search", delay: "1h" });
+    assert.equal(await (await queue.send(last, { dedupKey: "search" })).result(), last);
+  }
 });
