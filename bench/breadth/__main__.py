@@ -43,7 +43,7 @@ def _parser() -> argparse.ArgumentParser:
         "--node",
         action="append",
         type=Path,
-        help="from `cargo x typescript --install`; once, or for each (default: target/node-package)",
+        help="has the npm package; once, or for each PROGRAM (default: target/node-package)",
     )
     option("--only", default="", metavar="PATTERN", help="a regular expression for names of rows")
     option("--list", action="store_true", help="print the names of the rows")
