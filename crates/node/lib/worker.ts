@@ -5,7 +5,7 @@ import { call, callFor, callNow, checkSignal, forget, tell } from "./bridge.ts";
 import { InvalidError, JobCancelledError } from "./errors.ts";
 import { warn } from "./log.ts";
 import { optionsOf } from "./new-message.ts";
-import type { SubscribeOptions, WorkerOptions } from "./options.ts";
+import type { WorkerOptions } from "./options.ts";
 import type { Session } from "./session.ts";
 import { stopAtSignals } from "./signals.ts";
 import type { ObjectId, WorkerEvent } from "./verbs.ts";
@@ -60,17 +60,11 @@ export class Worker implements AsyncDisposable {
   #group = "";
 
   /** @internal */
-  constructor(
-    session: Session,
-    options: WorkerOptions,
-    subscribe: Subscribe,
-    handler: Handler,
-    subscribeOptions: SubscribeOptions = {},
-  ) {
+  constructor(session: Session, options: WorkerOptions, subscribe: Subscribe, handler: Handler) {
     const { signal, stopOnSignals = true, grace = "10s", ...others } = options;
     const config = { ...others, grace };
     checkSignal(signal);
-    callNow("checkWorker", [session.client, config, subscribeOptions]);
+    callNow("checkWorker", [session.client, config]);
     this.#session = session;
     this.#handler = handler;
     this.#closed = this.#live(config, subscribe, signal, stopOnSignals);

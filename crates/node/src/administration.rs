@@ -91,9 +91,9 @@ pub(crate) async fn create_group(
 
 pub(crate) async fn pause_group(
     objects: Objects,
-    (client, address, group, until): (ClientId, String, String, PauseOptions),
+    (client, address, group, options): (ClientId, String, String, PauseOptions),
 ) -> Result<()> {
-    Ok(objects.get(client)?.pause_group(&address, &group, until.duration.map(|it| it.0)).await?)
+    Ok(objects.get(client)?.pause_group(&address, &group, options.duration.map(|it| it.0)).await?)
 }
 
 #[derive(Deserialize)]

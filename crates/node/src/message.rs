@@ -17,14 +17,23 @@ pub(crate) type Held = Arc<Received>;
 /// An array, because JavaScript reads that faster than an object. `lib/verbs.ts` names its items.
 #[derive(Serialize)]
 pub(crate) struct MessageFields(
+    /// Id.
     String,
+    /// Address.
     String,
+    /// Sender.
     Arc<str>,
+    /// Body.
     Data,
+    /// Shard.
     u32,
+    /// Offset.
     u64,
+    /// When it was published, in milliseconds.
     u64,
+    /// Attempt.
     u32,
+    /// Only a message of a consumer has it.
     Option<Id<Held>>,
     #[serde(skip_serializing_if = "Option::is_none")] Option<Box<RareFields>>,
 );

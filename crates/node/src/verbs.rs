@@ -1,4 +1,6 @@
 //! All calls that JavaScript can make. `lib/verbs.ts` has their types.
+//!
+//! The function of a verb takes the objects, and a tuple: the arguments of the call in their order.
 
 use serde::{Serialize, de::DeserializeOwned};
 

@@ -43,7 +43,7 @@ pub(crate) struct GivenOptions {
 /// Fails for a closed client, and for options that would be refused later.
 pub(crate) async fn check(
     objects: Objects,
-    (client, ..): (ClientId, GivenOptions, consumer::GivenOptions),
+    (client, _options): (ClientId, GivenOptions),
 ) -> Result<()> {
     Ok(objects.get(client).map(drop)?)
 }
